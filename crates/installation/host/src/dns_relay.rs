@@ -5,84 +5,52 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 use nix::sched::{CloneFlags, setns};
 use resolver_config::ResolverConfig;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::{process, run_dir};
-
-const RELOAD_EVERY: Duration = Duration::from_secs(2);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-const ENDS_WITHIN: Duration = Duration::from_secs(5);
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// For each resolver of each machine. Further queries wait in the socket.
 const EXCHANGES_MAX: usize = 512;
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 
-/// Starts the relay in place of an earlier one, and waits until it listens. `directory` gets its lock and its log.
-/// `networks` are the files of the machines' network namespaces.
-pub async fn start(directory: &Path, networks: &[PathBuf]) -> Result<()> {
-    stop(directory).await?;
-    std::fs::create_dir_all(directory)?;
-    let log = directory.join("log");
-
-    let mut command = Command::new(std::env::current_exe()?);
-    command.arg("dns-relay").arg(directory).args(networks).current_dir("/");
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log)?);
-    // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
-    unsafe {
-        command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(io::Error::from));
-    }
-    let output = command.spawn()?.stdout.context("the relay has no output")?;
-
-    let is_listening = BufReader::new(output).lines().next().transpose()?.is_some();
-    let warnings = std::fs::read_to_string(&log)?;
-    ensure!(is_listening, "it has exited: {}", warnings.trim());
-    eprint!("{warnings}");
-    Ok(())
+/// Relays for the machines whose network namespaces are the files `networks`, until it is dropped.
+pub struct Relay {
+    networks: Vec<PathBuf>,
+    resolvers: BTreeSet<SocketAddr>,
+    tasks: JoinSet<()>,
 }
 
-/// Ends the relay, if there is one, and deletes its directory.
-pub async fn stop(directory: &Path) -> Result<()> {
-    if let Some(pid) = run_dir::server(directory) {
-        process::end(pid, ENDS_WITHIN, || run_dir::server(directory) == Some(pid)).await?;
+impl Relay {
+    pub fn start(networks: Vec<PathBuf>) -> Relay {
+        let resolvers = loopback_resolvers(&ResolverConfig::of_system());
+        let tasks = relay_all(&networks, &resolvers);
+        Relay { networks, resolvers, tasks }
     }
-    if directory.exists() {
-        mounts::remove_tree(directory).with_context(|| format!("delete {}", directory.display()))?;
-    }
-    Ok(())
-}
 
-/// The relay's process. It follows changes of the host's resolvers, and ends when the machines are gone.
-pub async fn run(directory: &Path, networks: &[PathBuf]) -> Result<()> {
-    let _lock = run_dir::Lock::take(directory)?;
-    let mut resolvers = loopback_resolvers(&ResolverConfig::of_system());
-    let mut relays = relay_all(networks, &resolvers);
-    terminal::print_line!("listening");
-
-    while networks.iter().any(|network| network.exists()) {
-        sleep(RELOAD_EVERY).await;
+    /// Reads the host's resolvers again, and relays to the new ones if they have changed.
+    pub async fn reload(&mut self) {
         let current = loopback_resolvers(&ResolverConfig::of_system());
-        if current != resolvers {
-            tracing::debug!(resolvers = ?current, "the resolvers on the host's loopback have changed");
-            relays.shutdown().await;
-            relays = relay_all(networks, &current);
-            resolvers = current;
+        if current == self.resolvers {
+            return;
         }
+
+        tracing::debug!(resolvers = ?current, "the resolvers on the host's loopback have changed");
+        self.tasks.shutdown().await;
+        self.tasks = relay_all(&self.networks, &current);
+        self.resolvers = current;
     }
-    Ok(())
 }
 
 fn loopback_resolvers(config: &ResolverConfig) -> BTreeSet<SocketAddr> {

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, mpsc};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, sched_setaffinity, setns, unshare};
+use nix::sys::statfs::{NSFS_MAGIC, statfs};
 use nix::unistd::Pid;
 
 const NONE: Option<&str> = None;
@@ -23,9 +24,6 @@ pub struct NamespaceDir {
 
 /// Setup that runs in the new namespaces before a machine is used.
 type Prepare = Arc<dyn Fn() -> Result<()> + Send + Sync>;
-
-/// A host path, and the machine's own directory that is mounted over it.
-pub type Overlay = (PathBuf, PathBuf);
 
 impl NamespaceDir {
     pub fn new(directory: PathBuf) -> NamespaceDir {
@@ -49,24 +47,27 @@ impl NamespaceDir {
         self.make(name, CloneFlags::CLONE_NEWNET, Arc::new(|| Ok(())))
     }
 
-    /// Creates a machine with the host name `name`.
-    pub fn make_machine(&self, name: &str, overlays: Vec<Overlay>) -> Result<Machine> {
+    /// Creates a machine with the host name `name`. `mount_files` runs in its namespaces, where it still sees the host's
+    /// files, and may run more than once.
+    pub fn make_machine(
+        &self,
+        name: &str,
+        mount_files: impl Fn() -> Result<()> + Send + Sync + 'static,
+    ) -> Result<Machine> {
         let (host_name, directory) = (name.to_owned(), self.directory.clone());
         let all = CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS;
         let prepare = move || {
             // Mounts propagate from the host, but not back to it.
             mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)
                 .context("separate the mounts")?;
-            // Pods may request mount propagation.
-            mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SHARED, NONE).context("share the mounts")?;
             // Otherwise this machine would pin the namespaces of earlier ones.
             umount2(&directory, MntFlags::MNT_DETACH).context("unmount the other nodes' namespaces")?;
             nix::unistd::sethostname(&host_name).context("set the host name")?;
-            for (path, own) in &overlays {
-                mount(Some(own), path, NONE, MsFlags::MS_BIND, NONE)
-                    .with_context(|| format!("mount {} over {}", own.display(), path.display()))?;
-            }
-            Ok(())
+
+            mount_files()?;
+
+            // Pods may request mount propagation.
+            mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SHARED, NONE).context("share the mounts")
         };
         self.make(name, all, Arc::new(prepare))
     }
@@ -118,7 +119,7 @@ impl NamespaceDir {
         drop(kept);
         let _ = thread.join();
         if outcome.is_err() {
-            KINDS.iter().for_each(|kind| release(&self.file(name, kind)));
+            self.remove_machine(name);
         }
         outcome
     }
@@ -132,11 +133,16 @@ impl NamespaceDir {
         let mut namespaces = Vec::new();
         for kind in &KINDS {
             let path = self.file(name, kind);
-            if is_mount_point(&path).ok()? {
+            if is_namespace(&path) {
                 namespaces.push((File::open(path).ok()?, kind.flag));
             }
         }
         (!namespaces.is_empty()).then(|| Machine { network: self.file(name, &KINDS[0]), namespaces })
+    }
+
+    /// Unpins one machine, which is destroyed when its last process exits.
+    pub fn remove_machine(&self, name: &str) {
+        KINDS.iter().for_each(|kind| release(&self.file(name, kind)));
     }
 
     /// Unpins all machines. Each is destroyed when its last process exits.
@@ -190,18 +196,53 @@ pub struct Machine {
 }
 
 impl Machine {
+    /// Does `work` on the machine, in a thread of its own. Sockets that it opens stay in the machine's network.
+    pub fn enter<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        let inside = || {
+            // Threads share their root and working directory, unless one asks for its own.
+            unshare(CloneFlags::CLONE_FS)?;
+            for (file, flag) in &self.namespaces {
+                setns(file.as_fd(), *flag)?;
+            }
+            work()
+        };
+
+        let outcome = std::thread::scope(|scope| scope.spawn(inside).join());
+        outcome.map_err(|_| anyhow!("the thread that entered a node has panicked"))?
+    }
+
+    /// The processes in the machine's network namespace. Pods with a network of their own are not among them.
+    pub fn processes(&self) -> Result<Vec<i32>> {
+        let ids =
+            std::fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        let is_inside =
+            |id: &i32| mounts::is_same_file(Path::new(&format!("/proc/{id}/ns/net")), &self.network);
+        Ok(ids.filter(is_inside).collect())
+    }
+
     /// A command that runs on the machine.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Result<Command> {
+        self.command_in(CloneFlags::all(), program)
+    }
+
+    /// A command that runs in the machine's network, with the host's files.
+    pub fn network_command(&self, program: impl AsRef<OsStr>) -> Result<Command> {
+        self.command_in(CloneFlags::CLONE_NEWNET, program)
+    }
+
+    fn command_in(&self, kinds: CloneFlags, program: impl AsRef<OsStr>) -> Result<Command> {
         let mut namespaces = Vec::new();
-        for (file, flag) in &self.namespaces {
+        for (file, flag) in self.namespaces.iter().filter(|(_, flag)| kinds.contains(*flag)) {
             namespaces.push((file.try_clone()?, *flag));
         }
         // Entering a mount namespace resets the working directory, which relative paths in the arguments depend on.
         let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
         let mut command = Command::new(program);
-        // SAFETY: setns and chdir are single system calls, and the files were opened before.
+        // SAFETY: unshare, setns and chdir are single system calls, and the files were opened before.
         unsafe {
             command.pre_exec(move || {
+                // A command that replaces this process still shares its root with other threads here.
+                unshare(CloneFlags::CLONE_FS)?;
                 for (file, flag) in &namespaces {
                     setns(file.as_fd(), *flag)?;
                 }
@@ -211,6 +252,10 @@ impl Machine {
         }
         Ok(command)
     }
+}
+
+fn is_namespace(path: &Path) -> bool {
+    statfs(path).is_ok_and(|status| status.filesystem_type() == NSFS_MAGIC)
 }
 
 fn is_mount_point(path: &Path) -> Result<bool> {
@@ -255,7 +300,7 @@ mod tests {
         let namespace_dir = NamespaceDir::new(directory.path().join("machines"));
         namespace_dir.prepare().unwrap();
         for n in 0..16 {
-            namespace_dir.make_machine(&format!("machine-{n}"), Vec::new()).unwrap();
+            namespace_dir.make_machine(&format!("machine-{n}"), || Ok(())).unwrap();
         }
         namespace_dir.remove().unwrap();
     }

@@ -1,5 +1,6 @@
 //! Removes the mounts and cgroups that a node leaves behind. flannel and kube-proxy clean up the network.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
@@ -58,6 +59,22 @@ fn hierarchies() -> impl Iterator<Item = PathBuf> {
 
 pub fn has_cgroup(root: &str) -> bool {
     hierarchies().any(|hierarchy| hierarchy.join(root.trim_matches('/')).is_dir())
+}
+
+/// The processes in the cgroup `root` and below it, in every hierarchy.
+pub fn processes_in_cgroup(root: &str) -> BTreeSet<i32> {
+    let mut processes = BTreeSet::new();
+    let mut cgroups: Vec<PathBuf> = hierarchies().map(|top| top.join(root.trim_matches('/'))).collect();
+    while let Some(cgroup) = cgroups.pop() {
+        let listed = std::fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+        // A process of another PID namespace is listed as 0.
+        processes.extend(listed.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|id| *id > 0));
+
+        let entries = std::fs::read_dir(cgroup).into_iter().flatten().flatten();
+        let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        cgroups.extend(children.map(|entry| entry.path()));
+    }
+    processes
 }
 
 /// Removes `kubepods` below the cgroup `root` with all below it, in every hierarchy.

@@ -1,5 +1,7 @@
 //! Finds programs, checks and terminates processes by PID, and receives the signals that end this one.
 
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -31,6 +33,14 @@ pub async fn end(pid: i32, within: Duration, is_it: impl Fn() -> bool) -> Result
         return Ok(());
     }
     bail!("process {pid} did not exit")
+}
+
+/// Makes `command` start in a session of its own, which the signals of the caller's terminal do not reach.
+pub fn detach(command: &mut Command) {
+    // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
+    unsafe {
+        command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(std::io::Error::from));
+    }
 }
 
 async fn gone(pid: i32, within: Duration) -> bool {

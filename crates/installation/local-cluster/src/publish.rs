@@ -3,11 +3,14 @@
 use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
 
+use serde::{Deserialize, Serialize};
+
 /// A TCP port of the host, and the port of a node that it leads to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
     /// The host's address on which the port is published. `0.0.0.0` stands for all of the host's addresses.
     pub address: Ipv4Addr,
+    /// In a flag, 0 stands for any free port.
     pub host: u16,
     pub node: u16,
 }
@@ -29,8 +32,8 @@ pub fn parse(text: &str) -> Result<PortOrNone, Malformed> {
     let with_address = text.split_once(':').and_then(|(address, ports)| Some((address.parse().ok()?, ports)));
     let (address, ports) = with_address.unwrap_or((Ipv4Addr::UNSPECIFIED, text));
     let (host, node) = ports.split_once(':').unwrap_or((ports, ports));
-    let number = |text: &str| text.parse().map(NonZeroU16::get).map_err(|_| Malformed);
-    Ok(PortOrNone(Some(Port { address, host: number(host)?, node: number(node)? })))
+    let (host, node) = (host.parse().map_err(|_| Malformed)?, node.parse().map_err(|_| Malformed)?);
+    Ok(PortOrNone(Some(Port { address, host, node: NonZeroU16::get(node) })))
 }
 
 #[cfg(test)]
@@ -44,6 +47,7 @@ mod tests {
             ("8080:80", Some("0.0.0.0 8080 80")),
             ("127.0.0.1:443", Some("127.0.0.1 443 443")),
             ("127.0.0.1:8443:443", Some("127.0.0.1 8443 443")),
+            ("127.0.0.1:0:80", Some("127.0.0.1 0 80")),
             ("", None),
             ("0", None),
             ("65536", None),

@@ -9,17 +9,20 @@ use std::path::{Path, PathBuf};
 
 /// The directory of containerd's registry settings, relative to a data directory. It has one subdirectory for each
 /// registry.
-const DIRECTORY: &str = "containerd/registries";
+pub const DIRECTORY: &str = "containerd/registries";
 
 /// Links each of the cluster's registries into a node's data directory, and removes the links to registries that are
 /// gone. Returns the node's own directories that are in the way of a link, and are kept.
 pub fn link(cluster_data: &Path, node_data: &Path) -> io::Result<Vec<PathBuf>> {
     let (shared, own) = (cluster_data.join(DIRECTORY), node_data.join(DIRECTORY));
     let is_set = |registry: &Path| registry.join("hosts.toml").exists();
-    let is_link = |path: &Path| fs::read_link(path).is_ok_and(|to| to.parent() == Some(shared.as_path()));
+    // In a copy of a cluster, the links lead to the original's directory.
+    let is_link = |path: &Path| {
+        fs::read_link(path).is_ok_and(|to| to.parent().is_some_and(|to| to.ends_with(DIRECTORY)))
+    };
 
     for path in mounts::entries(&own)? {
-        if is_link(&path) && !is_set(&path) {
+        if is_link(&path) && !(is_set(&path) && fs::read_link(&path)?.starts_with(&shared)) {
             fs::remove_file(path)?;
         }
     }

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -47,10 +46,7 @@ pub fn spawn(mut command: Command, flags: &ServerFlags) -> Result<(i32, Log)> {
     let log_begins = log.metadata()?.len();
 
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-    // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
-    unsafe {
-        command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(std::io::Error::from));
-    }
+    process::detach(&mut command);
     let child = command.spawn().context("start isopod in the background")?;
     Ok((child.id() as i32, Log::File(log_begins)))
 }

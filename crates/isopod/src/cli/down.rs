@@ -15,7 +15,7 @@ use terminal::{Consent, note, print_line};
 use crate::cli::down_plan::Teardown;
 use crate::cli::installation::{Installation, Local, Outage, Role, Scope};
 use crate::cli::server::{ServerParts, leaving};
-use crate::cli::{impact, rehearsal};
+use crate::cli::{impact, kubeconfig, rehearsal};
 use crate::settings::ClusterPaths;
 
 /// How long a server or an agent gets to exit after it was asked to stop.
@@ -87,7 +87,7 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     }
 
     let role = local.role();
-    let exists = local.exists() || record.is_some() || !teardown.is_harmless();
+    let exists = local.exists() || local.plan.is_some() || record.is_some() || !teardown.is_harmless();
     if let Some(other) = installation.other_in(Scope::Admin) {
         note!(
             "isopod: warning: the cluster {other} is untouched, because isopod down does not follow your context"
@@ -99,7 +99,15 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     let act = async || match &local.plan {
         Some(plan) => {
             let options = local_cluster::DownOptions { purge: options.purge, force: options.force };
-            local_cluster::down(plan, &paths.kubeconfig, options).await
+            local_cluster::down(plan, &paths.kubeconfig, options).await?;
+            if options.purge
+                && let Err(error) = kubeconfig::remove_merged(|url| plan.serves(url))
+            {
+                note!(
+                    "isopod: warning: failed to remove the cluster's context from your kubeconfig: {error:#}"
+                );
+            }
+            Ok(())
         }
         None => end_machine(&server, &paths, record.as_ref(), &role, options).await,
     };

@@ -41,6 +41,10 @@ impl Teardown {
             teardown.processes.extend(machine.process());
             teardown.nodes.extend(machine.name.clone().filter(|_| machine.record.is_some()));
         }
+        // Such nodes have lost their records too.
+        if let Some(plan) = local.plan.as_ref().filter(|plan| plan.is_lost() && plan.running_nodes() > 0) {
+            teardown.nodes = plan.numbers().map(|number| plan.name(number)).collect();
+        }
         if !purge {
             return Ok(teardown);
         }

@@ -17,12 +17,13 @@ const USAGE: &str = include_str!("help/usage.txt");
 
 /// The commands that `isopod --help` describes. It only names the others.
 const DAILY: &str = "up status compose applications why update undo backup history console kubectl down";
-const OCCASIONAL: [(&str, &str); 5] = [
+const OCCASIONAL: [(&str, &str); 6] = [
+    ("Tests", "cluster node template envtest"),
     ("Machines", "server agent token upgrade adopt config"),
     ("Data", "volume trash snapshot images"),
     ("Access", "kubeconfig certificates private-ca secrets-encrypt"),
     ("Diagnosis", "logs log-level notify policy report ctr crictl"),
-    ("Other", "enable-helm-charts envtest completions version"),
+    ("Other", "enable-helm-charts completions version"),
 ];
 const COMPONENTS: &str =
     "kube-apiserver etcd kube-controller-manager kube-scheduler kubelet kube-proxy flannel cluster-dns";

@@ -8,6 +8,7 @@ mod applications;
 mod arguments;
 mod background;
 mod backup;
+mod caller;
 mod certificates;
 mod cluster_reset;
 mod component_line;
@@ -47,6 +48,7 @@ mod server;
 mod servers;
 mod snapshot;
 mod status;
+mod test_cluster;
 mod token;
 mod tools;
 mod trash;
@@ -88,11 +90,28 @@ pub enum Command {
         /// Restart a running server, to apply new flags and edited files. Its pods keep running
         #[arg(long)]
         restart: bool,
+        #[command(flatten)]
+        options: test_cluster::UpOptions,
     },
     /// Stop the cluster on this machine: server, pods, container runtime and network
     Down {
         #[command(flatten)]
         options: down::Options,
+    },
+    /// List the clusters of this machine
+    Cluster {
+        #[command(subcommand)]
+        command: test_cluster::list::Command,
+    },
+    /// Stop, kill, cut off or start the nodes of a test cluster
+    Node {
+        #[command(subcommand)]
+        command: test_cluster::nodes::Command,
+    },
+    /// Save a test cluster, so that isopod up --from starts copies of it
+    Template {
+        #[command(subcommand)]
+        command: test_cluster::templates::Command,
     },
     /// Take over this machine's k3s or kubeadm cluster, or undo the adoption
     ///
@@ -175,6 +194,9 @@ pub enum Command {
         /// Number of recent lines to print [default: all]
         #[arg(short = 'n', long)]
         tail: Option<u64>,
+        /// Copy the logs of a test cluster's nodes and pods into this directory, with its events
+        #[arg(long = "export", value_name = "DIRECTORY", conflicts_with_all = ["follow", "tail"])]
+        export_to: Option<PathBuf>,
     },
     /// Print or change the log filter of the running server or agent
     LogLevel(log_level::Flags),
@@ -224,9 +246,12 @@ pub enum Command {
     /// Work on a request that the server on this machine has received
     #[command(hide = true)]
     AdminWorker { request: String },
-    /// Pass the DNS queries of the nodes of --nodes to the resolvers on this machine's loopback
+    /// Serve a test cluster from the host: its ports, registry and DNS relay
     #[command(hide = true)]
-    DnsRelay { directory: PathBuf, networks: Vec<PathBuf> },
+    Keeper { directory: PathBuf },
+    /// Remove the test cluster of a command once that command's process is gone
+    #[command(hide = true)]
+    AwaitTie { file: PathBuf },
     /// Write manual pages into a directory
     #[command(hide = true)]
     Manual { directory: PathBuf },
@@ -238,15 +263,18 @@ pub enum Command {
 
 impl Command {
     /// Whether the command is of a kind that may start a kubelet, in this process or in another: `up`, `server`,
-    /// `agent` or `kubelet`. Flags and subcommands are not looked at.
+    /// `agent` or `kubelet`, or one that starts the nodes of a test cluster.
     pub fn starts_node(&self) -> bool {
-        matches!(
-            self,
-            Command::Up { .. }
-                | Command::Server { .. }
-                | Command::Agent
-                | Command::Component(components::Component::Kubelet { .. })
-        )
+        match self {
+            // The user's command keeps the caller's environment, and another `up` starts the nodes.
+            Command::Up { options, .. } => options.command.is_empty(),
+            Command::Server { .. }
+            | Command::Agent
+            | Command::Node { command: test_cluster::nodes::Command::Start(_) }
+            | Command::Template { command: test_cluster::templates::Command::Create { .. } }
+            | Command::Component(components::Component::Kubelet { .. }) => true,
+            _ => false,
+        }
     }
 }
 
@@ -379,7 +407,7 @@ pub fn parse() -> anyhow::Result<Invocation> {
         invocation.cli.log.log_level = level;
     }
 
-    if matches!(invocation.cli.command, Command::Up { restart: true }) {
+    if matches!(invocation.cli.command, Command::Up { restart: true, .. }) {
         settings = settings.insisting();
     }
     if matches!(invocation.cli.command, Command::Up { .. } | Command::Server { command: None, .. }) {
@@ -452,20 +480,19 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
     };
 
     match cli.command {
-        Command::Up { restart } => match Installation::to_start(settings()?)? {
-            local if local.is_worker() => {
-                Box::pin(up_agent::run(&local, server()?, settings()?, restart)).await
-            }
-            _ => {
-                let (flags, settings) = (server()?, settings()?);
-                new_settings::check_disabled(flags, settings)?;
-                if restart {
-                    Box::pin(restart::run(flags, settings)).await
-                } else {
-                    up::run(flags, settings).await
-                }
-            }
-        },
+        Command::Up { options, .. } if !options.command.is_empty() => {
+            let status = Box::pin(test_cluster::tied::run(settings()?, &options)).await?;
+            logging::flush();
+            std::process::exit(status)
+        }
+        Command::Up { restart, options } => {
+            Box::pin(up::run_any(server()?, settings()?, restart, &options)).await
+        }
+        Command::Cluster { command } => test_cluster::list::run(&command),
+        Command::Node { command } => Box::pin(test_cluster::nodes::run(&cluster()?, command)).await,
+        Command::Template { command } => {
+            Box::pin(test_cluster::templates::run(settings()?, cluster, command)).await
+        }
         Command::Adopt(flags) => Box::pin(adopt::run(*flags, settings()?)).await,
         Command::Status(flags) => status::run(&cluster()?, flags).await,
         Command::Notify { command: notifications::Command::Test } => notifications::test(&cluster()?).await,
@@ -479,7 +506,10 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         Command::Backup { command } => backup::run(&cluster()?, command).await,
         Command::Volume { command } => volume::run(&cluster()?, command).await,
         Command::Config { command: ConfigCommand::Check } => check_configuration(&cluster()?),
-        Command::Logs { follow, tail } => tools::logs(&cluster()?, follow, tail).await,
+        Command::Logs { export_to: Some(directory), .. } => {
+            test_cluster::logs::export(&cluster()?, &directory).await
+        }
+        Command::Logs { follow, tail, .. } => tools::logs(&cluster()?, follow, tail).await,
         Command::LogLevel(flags) => log_level::run(&cluster()?, flags).await,
         Command::Report(flags) => report::run(&cluster()?, flags).await,
         Command::Kubeconfig { flags } => kubeconfig::run(&cluster()?, flags).await,
@@ -492,7 +522,8 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         }
         Command::EnableHelmCharts => helm_charts::enable(&cluster()?).await,
         Command::Envtest(flags) => envtest::run(&flags),
-        Command::DnsRelay { directory, networks } => host::dns_relay::run(&directory, &networks).await,
+        Command::Keeper { directory } => local_cluster::keeper::run(&directory).await,
+        Command::AwaitTie { file } => local_cluster::tied::await_end(&file),
         Command::Manual { directory } => manual(&directory),
         Command::Version => {
             version();

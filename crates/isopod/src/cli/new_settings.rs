@@ -23,13 +23,9 @@ pub fn refuse_new_settings(settings: &Settings, run_dir: &Path, has_nodes: bool)
         new.extend(edited.map(|file| format!("the edit of {}", file.display())));
     }
 
-    let remedy = match has_nodes {
-        true => "run isopod down, with the same --name or directories, and repeat this command",
-        false => "repeat this command with --restart",
-    };
     ensure!(
         new.is_empty(),
-        "the server is running already, so nothing was changed. To apply {}, {remedy}",
+        "the server is running already, so nothing was changed. To apply {}, repeat this command with --restart",
         new.join(", ")
     );
     Ok(())
@@ -49,8 +45,9 @@ fn new_flags(settings: &Settings, running: &Flags) -> Result<Vec<String>> {
             || with_defaults.get(&flag).is_some_and(|value| without_with_defaults.get(&flag) == Some(value));
         let is_same_file =
             flag == "config" && (without.has_read(Path::new(&values[0])) || settings.are_those_of(running));
-        // Ports are published on the host, without the server.
-        if !is_unchanged && !is_same_file && flag != "publish" {
+        // A test cluster gets these from the host, without its server.
+        let is_of_host = ["publish", "mount", "registry-port"].contains(&flag.as_str());
+        if !is_unchanged && !is_same_file && !is_of_host {
             new.push(format!("--{flag}"));
         }
     }

@@ -115,7 +115,10 @@ async fn check(
     flags: &ServerFlags,
     settings: &Settings,
 ) -> Result<(String, membership::Config)> {
-    ensure!(flags.nodes.is_none(), "--nodes starts a new cluster: give it a --name");
+    ensure!(
+        flags.nodes.is_none() && flags.servers.is_none(),
+        "--nodes starts a new cluster: give it a --name"
+    );
     ensure!(!flags.disable_agent, "with --disable-agent, nothing would look after this node's pods");
 
     if let Some(pid) = local.first().process() {

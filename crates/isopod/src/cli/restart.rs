@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail};
 use cluster_settings::flags::Local;
 use host::{process, run_dir, unit};
 use terminal::print_line;
@@ -16,17 +16,14 @@ use super::up::{self, KeepFlags};
 use super::{background, server};
 use crate::settings::{Flags, ServerFlags, Settings};
 
+/// Returns once the new server is ready.
 pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     preflight::check_privileges(flags)?;
 
     let local = Installation::to_start(settings)?;
     let Some(pid) = local.first().process() else {
-        return insisting(flags, settings, up::run(flags, settings)).await;
+        return insisting(flags, settings, up::start_or_await(flags, settings)).await;
     };
-    ensure!(
-        local.plan.is_none() && flags.nodes.is_none(),
-        "--restart does not work with --nodes. Run isopod down, and then isopod up"
-    );
 
     // Any other process may have flags that are saved nowhere, and a supervisor that would start it again.
     let is_unit = flags.has_unit().await && unit::of_process(pid).as_deref() == Some(unit::SERVER);
@@ -50,7 +47,7 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     up::warn(settings.overridden().into_iter().filter(|_| !is_unit));
     let start = up::start_server(flags, settings, KeepFlags::IfReady);
     let Err(failure) = insisting(flags, settings, start).await else {
-        return up::check_started(flags, settings).await;
+        return Ok(());
     };
 
     let attempt = FailedRestart {

@@ -17,7 +17,7 @@ pub fn of(matches: &ArgMatches) -> Need {
         ("snapshot" | "backup", "create" | "list") => Scope::Admin,
         (
             "snapshot" | "backup" | "server" | "kubeconfig" | "certificates" | "secrets-encrypt"
-            | "log-level",
+            | "log-level" | "node" | "template",
             _,
         )
         | ("token", "rotate") => Scope::Server,
@@ -44,7 +44,7 @@ pub fn works_on(matches: &ArgMatches) -> Option<WorksOn> {
         | ("snapshot", "restore" | "verify")
         | ("kubeconfig", "merge") => Some(WorksOn::Machine),
         ("kubeconfig", _) => Some(WorksOn::Server),
-        ("server", "") => None,
+        ("server", "") | ("node" | "template", _) => None,
         ("server", _) => Some(WorksOn::ServersKubeconfig),
         _ if of(matches).scope != Scope::Server => None,
         ("backup", _) => Some(WorksOn::Repository),

@@ -8,13 +8,15 @@ use anyhow::{Context, Result, bail};
 use host::run_dir::{self, Progress, Record};
 use host::{process, unit};
 use k8s_openapi::api::core::v1::Node;
+use local_cluster::Start;
 use node::readiness::{client_of, is_ready};
 use terminal::{command, print_line, shell_word};
 
 use crate::cli::background::{Log, READY_WITHIN, follow, own_command, spawn};
 use crate::cli::installation::{Installation, Local, is_under_sudo};
-use crate::cli::new_settings::refuse_new_settings;
-use crate::cli::{kubectl_version, node_check, rehearsal, status};
+use crate::cli::new_settings::{check_disabled, refuse_new_settings};
+use crate::cli::test_cluster::{self, UpOptions};
+use crate::cli::{kubectl_version, node_check, rehearsal, restart, status, up_agent};
 use crate::settings::saved::{Trial, keep_flags, keep_flags_quietly, lasting};
 use crate::settings::{Input, Part, ServerFlags, Settings, secret_flags};
 
@@ -24,51 +26,65 @@ const SERVICE_WITHIN: Duration = Duration::from_secs(30);
 /// crashed server can delay such a change.
 const SHARED_WITHIN: Duration = Duration::from_secs(20);
 
-/// Runs `isopod up` for a server: starts `isopod server` as the installed systemd unit if there is one, otherwise as a
-/// background process, and waits until it works. A server that runs already is only awaited. With `--nodes`, starts a
-/// cluster of several nodes on this machine instead.
-pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
-    let given = &settings.given();
+/// Runs `isopod up` for whatever the settings name: an agent, a test cluster or a server.
+pub async fn run_any(
+    flags: &ServerFlags,
+    settings: &Settings,
+    is_restart: bool,
+    options: &UpOptions,
+) -> Result<()> {
     let local = Installation::to_start(settings)?;
-    let plan = local.plan.clone();
-    if local.first().process().is_none() || plan.is_some() {
-        super::server::preflight::check_privileges(flags)?;
-        check_policies_can_hold(flags)?;
+    if local.is_worker() && options.from.is_none() {
+        return Box::pin(up_agent::run(&local, flags, settings, is_restart)).await;
     }
 
-    let has_unit = plan.is_none() && flags.nodes.is_none() && flags.has_unit().await;
-    if local.first().process().is_some() {
-        refuse_new_settings(settings, &local.first().run_dir, plan.is_some())?;
+    check_disabled(flags, settings)?;
+    if test_cluster::is_meant(&local, flags, options) {
+        let start = if is_restart { Start::Again } else { Start::All };
+        return Box::pin(test_cluster::up(local, flags, settings, options.from.as_deref(), start)).await;
     }
+
+    if let Some(flag) = ["mount", "registry-port"].iter().find(|flag| settings.is_on_command_line(flag)) {
+        bail!("--{flag} is a flag of test clusters: add --nodes, or omit it");
+    }
+
+    let is_new = !membership::life::has_cluster(&flags.data_dir);
+    if is_restart {
+        Box::pin(restart::run(flags, settings)).await?;
+    } else {
+        Box::pin(start_or_await(flags, settings)).await?;
+    }
+    if !options.as_test_node {
+        return check_started(flags, settings).await;
+    }
+
+    // A test cluster that has run has its own pods to show that its nodes work.
+    let flags = &with_cluster_flags(flags, settings)?;
+    check_machine(flags).await?;
+    if is_new { try_node(flags).await } else { Ok(()) }
+}
+
+/// Starts a server unless it runs, checks that it works, and prints how to reach it.
+pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
+    start_or_await(flags, settings).await?;
+    check_started(flags, settings).await
+}
+
+/// Starts `isopod server` as the installed systemd unit if there is one, otherwise as a background process, and waits
+/// until it is ready. A server that runs already is only awaited.
+pub async fn start_or_await(flags: &ServerFlags, settings: &Settings) -> Result<()> {
+    let local = Installation::to_start(settings)?;
+    if local.first().process().is_none() {
+        super::server::preflight::check_privileges(flags)?;
+        check_policies_can_hold(flags)?;
+    } else {
+        refuse_new_settings(settings, &local.first().run_dir, false)?;
+    }
+
+    let has_unit = flags.has_unit().await;
     if !has_unit {
         warn(settings.overridden());
     }
-
-    if flags.nodes.is_some() || plan.is_some() {
-        if let Some(flag) =
-            ["node-ip", "advertise-address"].iter().find(|flag| settings.is_on_command_line(flag))
-        {
-            bail!("--nodes gives each node its own address: omit --{flag}");
-        }
-        let config = local_cluster::Config {
-            nodes: flags.nodes,
-            node: flags.node_config(),
-            has_node: !flags.disable_agent,
-            has_controller_manager: !flags.control_plane.disable_controller_manager,
-            awaits_ready: nodes_become_ready(flags),
-            kubeconfig: flags.write_kubeconfig.clone(),
-            api_port: flags.https_listen_port,
-            publish: flags.publish.clone(),
-            pass_flags: secret_flags::pass,
-        };
-
-        let nodes = local_cluster::up(&config, plan, given).await?;
-        let not_running = node_check::pods::not_running(&client_of(&config.kubeconfig).await?, &nodes).await;
-        keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given))?;
-        warn(settings.lost_at_next_start(&lasting(given)));
-        return conclude(flags, settings, not_running).await;
-    }
-
     if flags.publish.iter().any(|port| port.0.is_some()) {
         terminal::note!(
             "isopod: warning: --publish has no effect without --nodes: a single node uses the host's ports directly"
@@ -83,12 +99,11 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         if Progress::read(&flags.run_dir).is_some_and(|progress| progress.pid == pid) {
             follow(flags, pid, Log::File(0)).await?;
         }
-        return wait_for_running_server(flags, settings, pid).await;
+        return wait_for_running_server(flags, pid).await;
     }
 
     settings.remove_fallback()?;
-    start_server(flags, settings, KeepFlags::IfRunning).await?;
-    check_started(flags, settings).await
+    start_server(flags, settings, KeepFlags::IfRunning).await
 }
 
 /// When the given flags are saved for later starts.
@@ -147,9 +162,13 @@ pub async fn start_server(flags: &ServerFlags, settings: &Settings, keep: KeepFl
     outcome
 }
 
-/// Checks that a server that [`start_server`] has started works, and prints how to reach it.
+/// Ends `up` once the server has started: checks that its node works, and prints the warnings and how to reach the
+/// cluster.
 pub async fn check_started(flags: &ServerFlags, settings: &Settings) -> Result<()> {
-    finish(&with_cluster_flags(flags, settings)?, settings).await
+    let flags = &with_cluster_flags(flags, settings)?;
+    check_machine(flags).await?;
+    try_node(flags).await?;
+    conclude(flags, settings, pods_not_running(flags).await?).await
 }
 
 /// The flags to add to the unit's saved ones. A fallback adds none, because an edit of that file would end it.
@@ -244,12 +263,11 @@ fn save_flags(flags: &ServerFlags, kept: BTreeMap<String, Vec<String>>) -> Resul
 }
 
 /// Waits until the already running server `pid` answers and its node is Ready, if the node is expected to become Ready.
-/// Then calls [`finish`].
-async fn wait_for_running_server(flags: &ServerFlags, settings: &Settings, pid: i32) -> Result<()> {
+async fn wait_for_running_server(flags: &ServerFlags, pid: i32) -> Result<()> {
     let deadline = Instant::now() + READY_WITHIN;
     loop {
         let problem = match readiness_problem(flags).await {
-            Ok(None) => break,
+            Ok(None) => return Ok(()),
             Ok(Some(why)) => why,
             Err(error) => format!("{error:#}"),
         };
@@ -261,12 +279,11 @@ async fn wait_for_running_server(flags: &ServerFlags, settings: &Settings, pid: 
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    finish(flags, settings).await
 }
 
 /// Whether new nodes become Ready by themselves. False if the user must first start a network plugin, or a controller
 /// manager that gives the nodes their pod CIDRs.
-fn nodes_become_ready(flags: &ServerFlags) -> bool {
+pub fn nodes_become_ready(flags: &ServerFlags) -> bool {
     flags.has(Part::Flannel) && !flags.control_plane.disable_controller_manager
 }
 
@@ -283,9 +300,8 @@ async fn readiness_problem(flags: &ServerFlags) -> Result<Option<String>> {
     Ok((!node.as_ref().is_some_and(is_ready)).then(|| format!("node {name} is not Ready")))
 }
 
-/// Ends `up` once the server has started: checks that its node works, with a test pod where that is possible (as root,
-/// with flannel), and prints the warnings and how to reach the cluster. Fails if the node does not work.
-async fn finish(flags: &ServerFlags, settings: &Settings) -> Result<()> {
+/// Fails if the started server's machine conflicts with the cluster. Waits for the settings that it shares.
+async fn check_machine(flags: &ServerFlags) -> Result<()> {
     let assumed = machine::Assumptions::load(&flags.machine_file())?.unwrap_or_default();
     for outage in &assumed.outages {
         terminal::note!("isopod: warning: {outage}");
@@ -295,45 +311,47 @@ async fn finish(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     }
 
     print_shared_settings(&flags.data_dir).await;
+    Ok(())
+}
 
-    let mut not_running = None;
-    let record = Record::read(&flags.run_dir)?;
-    if let Some(record) = record
-        && let Some(node) = &record.node
-    {
-        for warning in node_check::runtime_report(&record, &flags.run_dir).unwrap_or_default().warnings {
-            terminal::note!("isopod: warning: {warning}");
-        }
+/// Fails if the server's node does not work. Starts a test pod where that is possible: as root, and with flannel.
+async fn try_node(flags: &ServerFlags) -> Result<()> {
+    let Some(record) = Record::read(&flags.run_dir)? else { return Ok(()) };
+    let Some(node) = &record.node else { return Ok(()) };
+    warn(node_check::runtime_report(&record, &flags.run_dir).unwrap_or_default().warnings);
 
-        let client = client_of(&record.kubeconfig).await?;
-        let node_test = async {
-            let object = kube::Api::<Node>::all(client.clone()).get_opt(&node.name).await?;
-            // Without flannel, it is not Ready until the user has installed a network plugin.
-            let problems = object.iter().filter(|node| is_ready(node)).flat_map(node_check::conditions);
-            let problems: Vec<String> = problems.collect();
-            anyhow::ensure!(problems.is_empty(), "{}", problems.join("; "));
-            node_check::try_pod(&flags.run_dir, &flags.disable, &record, &client, SERVICE_WITHIN).await
-        };
-        let what = || format!("the server is running, but node {} does not work", node.name);
-        if let Some(works) = node_test.await.with_context(what)? {
-            print_line!("            {works}");
-        }
+    let client = client_of(&record.kubeconfig).await?;
+    let node_test = async {
+        let object = kube::Api::<Node>::all(client.clone()).get_opt(&node.name).await?;
+        // Without flannel, it is not Ready until the user has installed a network plugin.
+        let problems = object.iter().filter(|node| is_ready(node)).flat_map(node_check::conditions);
+        let problems: Vec<String> = problems.collect();
+        anyhow::ensure!(problems.is_empty(), "{}", problems.join("; "));
+        node_check::try_pod(&flags.run_dir, &flags.disable, &record, &client, SERVICE_WITHIN).await
+    };
 
-        if nix::unistd::geteuid().is_root() {
-            let own = node::images::socket(&flags.node_config()).display().to_string();
-            let endpoint = node.container_runtime_endpoint.clone().unwrap_or(own);
-            not_running = node_check::pods::not_running(&client, &[(node.name.clone(), endpoint)]).await;
-        }
+    let what = || format!("the server is running, but node {} does not work", node.name);
+    if let Some(works) = node_test.await.with_context(what)? {
+        print_line!("            {works}");
     }
+    Ok(())
+}
 
-    conclude(flags, settings, not_running).await
+/// Waits while the pods of the server's node are starting, and describes those that do not run. Only root can tell.
+async fn pods_not_running(flags: &ServerFlags) -> Result<Option<String>> {
+    let record = Record::read(&flags.run_dir)?.filter(|_| nix::unistd::geteuid().is_root());
+    let Some(Record { node: Some(node), kubeconfig, .. }) = record else { return Ok(None) };
+
+    let own = node::images::socket(&flags.node_config()).display().to_string();
+    let runtime = (node.name, node.container_runtime_endpoint.unwrap_or(own));
+    Ok(node_check::pods::not_running(&client_of(&kubeconfig).await?, &[runtime]).await)
 }
 
 /// Prints the last lines of `up`: the cluster's problems, the next steps, and how to reach the cluster.
 ///
 /// `not_running` describes the pods that do not run. They are no failure of this command, because a pod may only have a
 /// misspelt image.
-async fn conclude(flags: &ServerFlags, settings: &Settings, not_running: Option<String>) -> Result<()> {
+pub async fn conclude(flags: &ServerFlags, settings: &Settings, not_running: Option<String>) -> Result<()> {
     let local = Installation::to_start(settings)?;
     status::print_problems(&local.own_kubeconfig()).await;
     warn(kubectl_version::warning(&flags.write_kubeconfig).await);

@@ -12,7 +12,7 @@ use host::go_flags;
 use super::{AgentFlags, FlagValues, Flags, LogFlags, Selectors, ServerFlags};
 
 /// Flags that destroy something or skip a question, or that keep a command from its work. No variable may set them.
-const DELIBERATE: [&str; 6] = ["purge", "force", "yes", "reset", "dry-run", "output"];
+const DELIBERATE: [&str; 7] = ["purge", "force", "yes", "reset", "dry-run", "output", "export"];
 /// The flags of the catalogue that `isopod server` lacks.
 pub const NOT_FOR_SERVERS: [&str; 3] = ["kubeconfig", "context", "discovery-token-ca-cert-hash"];
 
@@ -106,7 +106,10 @@ pub fn entry<'a>(flag: &Arg, raw: impl IntoIterator<Item = &'a OsStr>) -> Result
 fn normal_values(flag: &Arg, text: &str) -> Vec<String> {
     let is_path = flag.get_value_parser().type_id() == TypeId::of::<PathBuf>();
     let normal = |value: &str| match absolute(value.into()) {
-        Ok(path) if is_path => path.to_string_lossy().into_owned(),
+        // The value of --mount begins with a path.
+        Ok(path) if is_path || (flag.get_long() == Some("mount") && value != "none") => {
+            path.to_string_lossy().into_owned()
+        }
         _ if flag.get_long().is_some_and(|name| name.ends_with("-arg")) => with_absolute_path(value),
         _ => value.to_owned(),
     };

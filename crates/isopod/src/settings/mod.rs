@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 pub use host::{DATA_DIR, RUN_DIR};
 use ipnet::IpNet;
-use local_cluster::publish;
+use local_cluster::{mount, publish, registry};
 pub use membership::{ENCRYPTION_FLAG, PEER_PORT, url};
 pub use node::config::{Part, flannel_files, join, nth_address, trash_retention};
 use node::flags::NodeFlags;
@@ -35,6 +35,8 @@ const AUDIT: &str = "Audit";
 /// The heading in the help text for the flags that choose a cluster.
 pub const CLUSTER: &str = "Choosing the cluster";
 const SERVERS: &str = "High availability";
+/// The heading in the help text for the flags of test clusters.
+pub const TEST_CLUSTERS: &str = "Test clusters";
 
 /// The default path of the server's configuration file.
 pub const CONFIG: &str = "/etc/isopod/config.yaml";
@@ -153,12 +155,22 @@ pub struct ServerFlags {
     /// IP address of this node, or one per IP family [default: the addresses of the default route interfaces]
     #[arg(long, value_delimiter = ',')]
     pub node_ip: Vec<IpAddr>,
-    /// Number of nodes to run on this machine, each in its own Linux namespaces (isopod up only)
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=100))]
+    /// Make a test cluster of so many nodes, each in its own Linux namespaces of this machine (isopod up only)
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=100), help_heading = TEST_CLUSTERS)]
     pub nodes: Option<u8>,
-    /// With --nodes: ports of this host that lead to the first node, such as 80,443 for the Ingress; or none
+    /// How many of a test cluster's nodes are servers [default: 1]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=7), help_heading = TEST_CLUSTERS)]
+    pub servers: Option<u8>,
+    /// Ports of this host that lead to the first node, such as 80,443 for the Ingress; the port 0 is any free one; or none
     #[arg(long, value_delimiter = ',', value_name = "[ADDRESS:]PORT[:NODE_PORT]", value_parser = publish::parse)]
+    #[arg(help_heading = TEST_CLUSTERS)]
     pub publish: Vec<publish::PortOrNone>,
+    /// A file or directory that the nodes share with this host, whose other files they cannot change; or none
+    #[arg(long, value_name = "PATH[:NODE_PATH][:ro]", value_parser = mount::parse, help_heading = TEST_CLUSTERS)]
+    pub mount: Vec<mount::MountOrNone>,
+    /// Port of the test cluster's image registry on localhost, or none [default: a free one]
+    #[arg(long, value_name = "PORT", value_parser = registry::parse_port, help_heading = TEST_CLUSTERS)]
+    pub registry_port: Option<registry::WantedPort>,
     /// Additional host names and addresses for the API server's certificate
     #[arg(long, value_delimiter = ',')]
     pub tls_san: Vec<String>,

@@ -48,8 +48,8 @@ impl Drop for Trial {
 /// Returns the `given` flags that are saved for later starts. Leaves out the flags that locate the data directory, act
 /// only once, or are secrets.
 pub fn lasting(given: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String>> {
-    const NOT_SAVED: [&str; 7] =
-        ["name", "data-dir", "run-dir", "nodes", "cluster-reset", "token", "token-file"];
+    const NOT_SAVED: [&str; 8] =
+        ["name", "data-dir", "run-dir", "nodes", "servers", "cluster-reset", "token", "token-file"];
     given.clone().into_iter().filter(|(flag, _)| !NOT_SAVED.contains(&flag.as_str())).collect()
 }
 

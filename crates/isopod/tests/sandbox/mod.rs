@@ -20,7 +20,7 @@ const PREFIX: &str = "isopod-box-";
 /// Tells the process inside the sandbox's directory.
 const INSIDE: &str = "ISOPOD_SANDBOX";
 /// Nodes write there whatever their directories are. In `/run` they would also find the host's systemd.
-const WRITTEN_BY_NODES: [&str; 3] = ["/run", "/var/log", "/var/lib/cni"];
+const WRITTEN_BY_NODES: [&str; 4] = ["/run", "/var/log", "/var/lib/cni", "/var/lib/isopod.d"];
 /// The settings and data of a cluster that is installed on the host.
 const OF_THE_HOSTS_CLUSTER: [&str; 4] = ["/etc/isopod", "/var/lib/isopod", "/etc/cni", "/opt/cni"];
 /// `compose up` asks Podman for images. With an empty `/run`, Podman assumes a reboot, and marks its containers as ended.

@@ -73,6 +73,7 @@ mod small_machine;
 mod snapshots;
 mod stopping;
 mod storage_migration;
+mod test_clusters;
 mod tutorial;
 mod undo;
 mod updates;
@@ -209,6 +210,26 @@ const WITHOUT_SERVER: &[Scenario] = &[
     (
         "down_is_graceful_and_up_brings_the_same_node_back",
         stopping::down_is_graceful_and_up_brings_the_same_node_back,
+    ),
+    (
+        "test_clusters_own_their_files_ports_and_logs",
+        test_clusters::ownership::own_their_files_ports_and_logs,
+    ),
+    (
+        "test_clusters_end_with_their_command_or_without_their_directories",
+        test_clusters::ownership::end_with_their_command_or_without_their_directories,
+    ),
+    (
+        "test_clusters_forks_are_independent_of_each_other_and_their_template",
+        test_clusters::forks::are_independent_of_each_other_and_their_template,
+    ),
+    (
+        "test_clusters_three_servers_outlive_each_fault_and_a_restart",
+        test_clusters::faults::three_servers_outlive_each_fault_and_a_restart,
+    ),
+    (
+        "outside_programs_guide_leads_from_kind_to_a_fork_for_each_job",
+        test_clusters::guide::leads_from_kind_to_a_fork_for_each_job,
     ),
     ("every_command_has_a_row", every_command::has_a_row),
     ("every_command_acts_on_the_default_cluster", |cluster| every_command::acts_on(cluster, Kind::Default)),
@@ -383,6 +404,7 @@ fn downloads(scenario: &str) -> fn() {
     let by_prefix: &[(&str, fn())] = &[
         ("backups_", backups::build_image),
         ("console_", console::install_tools),
+        ("outside_programs_guide_", || programs::images::KOPF.build()),
         ("outside_programs_real_patroni_", || programs::images::PATRONI.build()),
         ("outside_programs_real_vault_", || programs::images::VAULT.build()),
         ("outside_programs_real_jupyterhub_", || programs::images::JUPYTERHUB.build()),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use host::run_dir::{self, Record};
-use local_cluster::Plan;
+use local_cluster::{Plan, list};
 use pki::certificate::blocks;
 use terminal::{CommandLine, command};
 
@@ -83,7 +83,7 @@ impl Local {
         };
 
         let mut record = local.note(Record::read(&local.run_dir));
-        local.plan = local.note(Plan::read(&local.run_dir));
+        local.plan = local.note(Plan::of_run_dir(&local.run_dir));
         let recorded =
             local.plan.as_ref().map(|plan| &plan.data_dir).or(record.as_ref().map(|record| &record.data_dir));
         let is_in_named_file =
@@ -101,7 +101,10 @@ impl Local {
             None => {}
         }
         if local.plan.is_none() && record.is_none() {
-            local.plan = local.note(Plan::read(&local.data_dir));
+            local.plan = local.note(Plan::of_data_dir(&local.data_dir, &local.run_dir));
+        }
+        if local.plan.is_none() && record.is_none() && !local.has_data_of_one_node() {
+            local.find_lost_plan(is_chosen);
         }
         local.add_machines(record);
 
@@ -111,6 +114,22 @@ impl Local {
             local.kubeconfig = recorded;
         }
         local
+    }
+
+    fn has_data_of_one_node(&self) -> bool {
+        may_exist(&self.data_dir.join("pki"))
+    }
+
+    /// Looks for a test cluster whose directories are gone. Unless the user has chosen the data directory, the run
+    /// directory leads to it too.
+    fn find_lost_plan(&mut self, is_data_dir_chosen: bool) {
+        self.plan = self.note(list::with_data_dir(&self.data_dir));
+        if self.plan.is_none() && !is_data_dir_chosen {
+            self.plan = self.note(list::running_in(&self.run_dir));
+        }
+        if let Some(plan) = &self.plan {
+            self.data_dir = plan.data_dir.clone();
+        }
     }
 
     fn add_machines(&mut self, record: Option<Record>) {
@@ -125,9 +144,14 @@ impl Local {
             return;
         };
 
+        self.kubeconfig = plan.kubeconfig.clone().unwrap_or_else(|| self.kubeconfig.clone());
         for number in plan.numbers() {
             let run_dir = plan.run_of(number);
-            let record = self.note(Record::read(&run_dir));
+            let mut record = self.note(Record::read(&run_dir));
+            // The host has a copy of the first server's kubeconfig.
+            if let (1, Some(record), Some(kubeconfig)) = (number, &mut record, &plan.kubeconfig) {
+                record.kubeconfig = kubeconfig.clone();
+            }
             self.machines.push(Machine {
                 name: Some(plan.name(number)),
                 data_dir: plan.data_of(number),
@@ -226,7 +250,7 @@ impl Local {
     }
 }
 
-fn holds_cluster(directory: &Path) -> bool {
+pub fn holds_cluster(directory: &Path) -> bool {
     ["pki", "nodes"].iter().any(|entry| may_exist(&directory.join(entry)))
 }
 

@@ -25,7 +25,7 @@ pub use self::advice::is_under_sudo;
 pub use self::choice::UserFiles;
 use self::choice::{Choice, GET_KUBECONFIG};
 use self::local::Relation;
-pub use self::local::{Local, Machine};
+pub use self::local::{Local, Machine, holds_cluster};
 pub use self::outage::Outage;
 pub use self::refusal::WorksOn;
 pub use self::role::Role;

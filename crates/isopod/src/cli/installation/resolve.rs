@@ -20,7 +20,8 @@ pub fn resolve(settings: Settings, need: Need, user: &UserFiles) -> Result<Insta
     let local = Local::find(&settings);
     let mut search = Search { settings, need, user, local };
     let run_dir = &search.local.run_dir;
-    if need.may_be_new && run_dir::server(run_dir).is_none() && matches!(Plan::read(run_dir), Ok(None)) {
+    if need.may_be_new && run_dir::server(run_dir).is_none() && matches!(Plan::of_run_dir(run_dir), Ok(None))
+    {
         // A new or restored cluster may take over the run directory of a server that has ended.
         search.local.run_dir_owner = None;
     }
@@ -235,7 +236,7 @@ impl Search<'_> {
         });
         let only_reads_storage = self.need.scope == Scope::Admin && self.names_storage();
 
-        if self.settings.is_given("name") && !is_known && !only_reads_storage {
+        if self.settings.is_given("name") && !is_known && self.local.plan.is_none() && !only_reads_storage {
             return Err(self.local.never_started());
         }
         Ok(())

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use terminal::{command, print_line};
 
 use super::{admin, parse};
+use crate::cli::caller;
 use crate::cli::installation::Installation;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -56,7 +57,7 @@ impl Entries {
 /// Merges this machine's cluster, with a credential for this user of this machine.
 pub async fn own(installation: &Installation) -> Result<()> {
     let server = installation.readable_server().and_then(|server| server.node().node_name());
-    let label = format!("{}@{}", calling_user()?.name, server.as_deref().unwrap_or("server"));
+    let label = format!("{}@{}", caller::user()?.name, server.as_deref().unwrap_or("server"));
 
     let config = parse(admin::issue(installation, &label).await?.as_bytes())?;
     add_to_users(&Entries::of_this_machine(&config, &installation.readable_local()?.merged_context()))
@@ -105,7 +106,7 @@ fn read_exported(path: &Path) -> Result<Value> {
 }
 
 fn add_to_users(entries: &Entries) -> Result<()> {
-    let user = calling_user()?;
+    let user = caller::user()?;
     let target = user.dir.join(".kube/config");
     add_to_file(&target, entries, &user)?;
 
@@ -130,6 +131,49 @@ fn add_to_file(target: &Path, entries: &Entries, user: &User) -> Result<()> {
 
     let merged = merged(existing, entries).with_context(|| format!("merge into {}", target.display()))?;
     replace(&target, &yaml::write(&merged), user)
+}
+
+/// Removes the context that `merge` has made for a cluster of this machine from the user's kubeconfig. `is_of_cluster`
+/// knows that cluster by its server's URL.
+pub fn remove_merged(is_of_cluster: impl Fn(&str) -> bool) -> Result<()> {
+    let user = caller::user()?;
+    let Ok(target) = user.dir.join(".kube/config").canonicalize() else { return Ok(()) };
+    let _lock = lock_directory(target.parent().unwrap_or(Path::new("/")), &user)?;
+    let mut config = parse(&std::fs::read(&target)?).with_context(|| format!("read {}", target.display()))?;
+
+    let is_merged = |entry: &&Value| {
+        entry["name"].as_str().is_some_and(|name| name == "isopod" || name.starts_with("isopod-"))
+            && entry["cluster"]["server"].as_str().is_some_and(&is_of_cluster)
+    };
+    let Some(name) = listed(&config, "clusters").find(is_merged).map(|entry| entry["name"].clone()) else {
+        return Ok(());
+    };
+
+    remove_context(&mut config, &name);
+    replace(&target, &yaml::write(&config), &user)?;
+    print_line!("removed the context {} from {}", name.as_str().unwrap_or_default(), target.display());
+    Ok(())
+}
+
+/// Removes the context `name` of the cluster `name`, and its cluster and user unless another context has them.
+fn remove_context(config: &mut Value, name: &Value) {
+    let is_own = |entry: &Value| entry["name"] == *name && entry["context"]["cluster"] == *name;
+    let Some(context) =
+        listed(config, "contexts").find(|entry| is_own(entry)).map(|entry| entry["context"].clone())
+    else {
+        return;
+    };
+
+    config["contexts"] = listed(config, "contexts").filter(|entry| !is_own(entry)).cloned().collect();
+    for (list, kind) in [("clusters", "cluster"), ("users", "user")] {
+        if listed(config, "contexts").all(|other| other["context"][kind] != context[kind]) {
+            config[list] =
+                listed(config, list).filter(|entry| entry["name"] != context[kind]).cloned().collect();
+        }
+    }
+    if config["current-context"] == *name {
+        config["current-context"] = "".into();
+    }
 }
 
 /// Waits for other merges, and creates the directory if needed. The file cannot carry the lock, because it is replaced.
@@ -262,18 +306,6 @@ fn listed<'a>(config: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> 
     config[list].as_array().into_iter().flatten()
 }
 
-fn calling_user() -> Result<User> {
-    let through_sudo = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok()).map(Uid::from_raw);
-    let uid = through_sudo.filter(|_| Uid::effective().is_root()).unwrap_or_else(Uid::effective);
-    let mut user = User::from_uid(uid)?.with_context(|| format!("user {uid} has no home directory"))?;
-    if uid == Uid::effective()
-        && let Some(home) = std::env::var_os("HOME")
-    {
-        user.dir = home.into();
-    }
-    Ok(user)
-}
-
 /// Replaces a user's file atomically, preserving mode and owner or setting them for a new file.
 fn replace(target: &Path, text: &str, user: &User) -> Result<()> {
     let old = std::fs::metadata(target).ok();
@@ -315,6 +347,19 @@ mod tests {
         let error = merged(other, &Entries::of_this_machine(&new, "work")).unwrap_err().to_string();
         assert!(error.contains("https://work"), "{error}");
         assert!(kube::config::Kubeconfig::from_yaml(&yaml::write(&both)).is_ok());
+    }
+
+    #[test]
+    fn a_removed_context_takes_only_its_own_entries_and_selects_no_other() {
+        let new = parse(config("ada").as_bytes()).unwrap();
+        let own = merged(Value::Null, &Entries::of_this_machine(&new, "isopod-dev")).unwrap();
+        let mut both = merged(own, &Entries::of(&new, "production")).unwrap();
+
+        remove_context(&mut both, &"isopod-dev".into());
+
+        let mut want = merged(Value::Null, &Entries::of(&new, "production")).unwrap();
+        want["current-context"] = "".into();
+        assert_eq!(both, want);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use serde_json::Value;
 use terminal::{Consent, Output};
 
 use self::export::Export;
+pub use self::merge::remove_merged;
 use crate::cli::installation::Installation;
 
 const TTL: Duration = Duration::from_secs(90 * 24 * 3600);

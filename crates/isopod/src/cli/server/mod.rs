@@ -29,8 +29,8 @@ pub use parts::ServerParts;
 /// Runs until SIGTERM or SIGINT.
 pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settings) -> Result<()> {
     let started = Instant::now();
-    if flags.nodes.is_some() {
-        bail!("--nodes is only supported by isopod up");
+    if flags.nodes.is_some() || flags.servers.is_some() {
+        bail!("--nodes and --servers are only supported by isopod up");
     }
 
     preflight::check_privileges(flags)?;

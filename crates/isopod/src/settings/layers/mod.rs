@@ -411,7 +411,9 @@ impl Settings {
 
     /// Whether the cluster is yet to be created, and its flags, or else its machine, have nothing but IPv6.
     fn is_new_ipv6_cluster(&self) -> bool {
-        if self.origin("nodes").is_some() || membership::life::has_cluster(&self.paths().data_dir) {
+        let data_dir = self.paths().data_dir;
+        let is_test_cluster = ["nodes", "servers"].iter().any(|flag| self.origin(flag).is_some());
+        if is_test_cluster || data_dir.join("nodes").exists() || membership::life::has_cluster(&data_dir) {
             return false;
         }
 

@@ -11,7 +11,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-use self::rows::{Effect, NOT_RUN, Needs, Pods, Row};
+use self::rows::{Effect, NOT_RUN, Needs, OF_TEST_CLUSTERS, Pods, Row};
 pub use self::setting::Kind;
 use self::setting::{Printed, Setting, User};
 use crate::cluster::Cluster;
@@ -30,7 +30,7 @@ pub fn has_a_row(cluster: &Cluster) {
 
     let page_of = |command: &str| format!("isopod-{}-", command.replace(' ', "-"));
     let rows = rows::all(Kind::Default);
-    let commands = rows.iter().map(|row| row.command).chain(NOT_RUN.iter().copied());
+    let commands = rows.iter().map(|row| row.command).chain(NOT_RUN.iter().chain(OF_TEST_CLUSTERS).copied());
     let covered: Vec<String> = commands.map(page_of).collect();
     let missing: Vec<_> =
         pages.keys().filter(|page| !covered.iter().any(|row| row.starts_with(*page))).collect();

@@ -21,6 +21,21 @@ pub const NOT_RUN: &[&str] = &[
     "kubelet",
 ];
 
+/// These act only on test clusters or on the machine, and the scenarios of `test_clusters` run them.
+pub const OF_TEST_CLUSTERS: &[&str] = &[
+    "cluster list",
+    "node disconnect",
+    "node exec",
+    "node kill",
+    "node start",
+    "node stop",
+    "template create",
+    "template delete",
+    "template export",
+    "template import",
+    "template list",
+];
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
     Nothing,

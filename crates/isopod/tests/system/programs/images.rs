@@ -37,6 +37,7 @@ pub struct Recipe {
 }
 
 pub const PATRONI: Recipe = Recipe { name: "patroni", version: "4.1.6", needs: &[PIP], assemble: patroni };
+pub const KOPF: Recipe = Recipe { name: "kopf", version: "1.45.2", needs: &[PIP], assemble: kopf };
 pub const VAULT: Recipe =
     Recipe { name: "vault", version: "2.0.1", needs: &[VAULT_PROGRAM], assemble: vault };
 pub const TRAEFIK: Recipe =
@@ -99,6 +100,13 @@ fn patroni(version: &str, scratch: &Path) -> Image {
     image.copy_tree(packages.path(&share), &share).unwrap();
 
     add_python(&mut image, scratch, &[&format!("patroni[kubernetes]=={version}"), "psycopg2-binary==2.9.13"]);
+    image
+}
+
+/// This image is complete without BusyBox.
+fn kopf(version: &str, scratch: &Path) -> Image {
+    let mut image = empty("/opt/python/bin");
+    add_python(&mut image, scratch, &[&format!("kopf=={version}")]);
     image
 }
 

@@ -1,0 +1,66 @@
+//! Switches the machines of a test cluster on and off.
+
+use std::ffi::OsStr;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use host::namespaces::Machine;
+use host::node_cleanup;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::files::Files;
+use crate::network;
+use crate::plan::Plan;
+
+/// How long killed processes may take to end. One that waits for a dead disk or server never does.
+const KILLED_WITHIN: Duration = Duration::from_secs(30);
+
+/// Creates the namespaces of machine `number`, which is off, and links it to `switch`.
+pub async fn switch_on(plan: &Plan, number: u8, files: Files, switch: &Machine) -> Result<()> {
+    let name = plan.name(number);
+    files.prepare()?;
+    let machine = plan.namespace_dir().make_machine(&name, move || files.mount())?;
+
+    let connected = network::connect(plan, number, switch, &machine);
+    if connected.is_err() {
+        switch_off(plan, number).await?;
+    }
+    connected.with_context(|| format!("connect {name}"))
+}
+
+/// Ends machine `number` as a power cut does: its processes and pods are killed, and what it had in memory is lost.
+pub async fn switch_off(plan: &Plan, number: u8) -> Result<()> {
+    let name = plan.name(number);
+    if let Some(machine) = plan.machine(number) {
+        kill_all(&machine, &plan.cgroup_of(number)).await.with_context(|| format!("stop {name}"))?;
+        network::unplug(plan, number);
+        node_cleanup::remove_cgroups(&plan.cgroup_of(number));
+    }
+
+    plan.namespace_dir().remove_machine(&name);
+    let run_dir = plan.run_of(number);
+    mounts::remove_tree(&run_dir).with_context(|| format!("delete {}", run_dir.display()))
+}
+
+async fn kill_all(machine: &Machine, cgroup: &str) -> Result<()> {
+    let began = Instant::now();
+    loop {
+        // Isopod comes before the pods, so that it does not report their end.
+        let mut processes = machine.processes()?;
+        processes.extend(node_cleanup::processes_in_cgroup(cgroup));
+        let Some(first) = processes.first() else { return Ok(()) };
+        ensure!(began.elapsed() < KILLED_WITHIN, "process {first} does not end");
+
+        for process in processes {
+            let _ = kill(Pid::from_raw(process), Signal::SIGKILL);
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// A command that runs `program` on machine `number`.
+pub fn command_on(plan: &Plan, number: u8, program: impl AsRef<OsStr>) -> Result<Command> {
+    plan.machine(number).with_context(|| format!("{} is stopped", plan.name(number)))?.command(program)
+}

@@ -1,0 +1,209 @@
+//! `isopod up -- COMMAND`: a test cluster that lasts as long as one command.
+
+use std::ffi::CString;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitStatus};
+
+use anyhow::{Context, Result, ensure};
+use local_cluster::Plan;
+use local_cluster::tied::{self, Tie};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{self, Pid};
+use tokio::signal::unix::{self, SignalKind};
+
+use super::{UpOptions, logs};
+use crate::cli::background::own_command;
+use crate::cli::caller;
+use crate::cli::installation::{Installation, Need, Scope, is_under_sudo};
+use crate::settings::{ClusterPaths, Origin, Reader, Settings, secret_flags};
+
+/// Returns the status with which this process should exit.
+pub async fn run(settings: &Settings, options: &UpOptions) -> Result<i32> {
+    ensure!(unistd::geteuid().is_root(), host::privileges::NEEDS_ROOT);
+    options.export_logs.as_deref().map(logs::check_target).transpose()?;
+    let mut signals = Signals::catch()?;
+    tied::remove_abandoned()?;
+
+    let settings = with_own_place(settings, options);
+    let local = Installation::to_start(&settings)?;
+    ensure!(
+        local.plan.is_none() && !local.exists(),
+        "{} has a cluster already, and a command's cluster is removed afterwards. Omit --name and --data-dir",
+        local.data_dir.display()
+    );
+
+    let name = local.name.clone().unwrap_or_default();
+    let tie = Tie::new(&tied::Cluster { name, data_dir: local.data_dir, run_dir: local.run_dir })?;
+    let status = start_and_run(&settings, options, &mut signals).await;
+    let exported = export_logs(&settings, options).await;
+    let removed = tie.end();
+
+    // The command's own failure says more than one that follows from it.
+    let status = status?;
+    match exported.and(removed) {
+        Err(error) if status != 0 => terminal::note!("isopod: {error:#}"),
+        outcome => outcome?,
+    }
+    Ok(status)
+}
+
+/// The settings with a new name, and that name's directories and kubeconfig, unless the user has chosen others. Neither
+/// the variable of an enclosing command nor the machine's configuration file chooses them.
+fn with_own_place(settings: &Settings, options: &UpOptions) -> Settings {
+    let mut input = settings.input.clone();
+    let random = || vec![format!("test-{}", pki::random_text(6))];
+    let name = input.command_line.entry("name".into()).or_insert_with(random).concat();
+
+    let ClusterPaths { data_dir, run_dir, kubeconfig } = ClusterPaths::system(Some(&name));
+    for (flag, path) in [("data-dir", data_dir), ("run-dir", run_dir), ("write-kubeconfig", kubeconfig)] {
+        if !matches!(settings.origin(flag), Some(Origin::CommandLine)) {
+            input.command_line.insert(flag.into(), vec![path.display().to_string()]);
+        }
+    }
+    if options.from.is_none() && !settings.is_given("nodes") && !settings.is_given("servers") {
+        input.command_line.insert("nodes".into(), vec!["1".into()]);
+    }
+    Settings::load(input, Reader::Server)
+}
+
+async fn start_and_run(settings: &Settings, options: &UpOptions, signals: &mut Signals) -> Result<i32> {
+    let mut up = own_command("up")?;
+    secret_flags::pass(&mut up, &settings.given());
+    up.args(options.from.iter().map(|template| format!("--from={template}")));
+    // Standard output is the command's.
+    up.stdin(std::process::Stdio::null()).stdout(std::io::stderr());
+
+    let started = signals.supervise(up, Signal::SIGKILL).await.context("run isopod up")?;
+    if let Some(signal) = signals.received {
+        return Ok(exit_code(ExitStatus::from_raw(signal as i32)));
+    }
+    ensure!(started.success(), "the cluster did not start, so the command was not run");
+
+    let plan = Installation::to_start(settings)?.plan.context("the new cluster is gone")?;
+    let program = &options.command[0];
+    let mut command = Command::new(program);
+    command.args(&options.command[1..]);
+    describe_cluster(&mut command, settings, &plan);
+    if is_under_sudo() {
+        caller::hand_over(&settings.paths().kubeconfig)?;
+        run_as_caller(&mut command)?;
+    }
+
+    let status = signals.supervise(command, Signal::SIGTERM).await;
+    Ok(exit_code(status.with_context(|| format!("run {}", program.display()))?))
+}
+
+/// Gives `command` the variables by which kubectl, Isopod and the tools that build images find the cluster.
+fn describe_cluster(command: &mut Command, settings: &Settings, plan: &Plan) {
+    let paths = settings.paths();
+    let name = settings.value("name").unwrap_or_default();
+    command.env("KUBECONFIG", &paths.kubeconfig).env("ISOPOD_NAME", name);
+
+    let usual = ClusterPaths::system(Some(name));
+    for (variable, path, usual) in [
+        ("ISOPOD_DATA_DIR", paths.data_dir, usual.data_dir),
+        ("ISOPOD_RUN_DIR", paths.run_dir, usual.run_dir),
+        ("ISOPOD_WRITE_KUBECONFIG", paths.kubeconfig, usual.kubeconfig),
+    ] {
+        match path == usual && !std::path::Path::new(crate::settings::CONFIG).exists() {
+            true => command.env_remove(variable),
+            false => command.env(variable, path),
+        };
+    }
+
+    command.env("NODE_ADDRESS", plan.node_address(1).to_string());
+    for port in &plan.published {
+        command.env(format!("PUBLISHED_PORT_{}", port.node), port.host.to_string());
+    }
+    if let Some(port) = plan.registry_port {
+        let registry = format!("localhost:{port}");
+        let of_tools = ["KO_DOCKER_REPO", "SKAFFOLD_DEFAULT_REPO"].into_iter();
+        for variable in
+            of_tools.filter(|variable| std::env::var_os(variable).is_none()).chain(["LOCAL_REGISTRY"])
+        {
+            command.env(variable, &registry);
+        }
+    }
+}
+
+/// Makes `command` run as the user of sudo, so that the files that it writes are that user's.
+fn run_as_caller(command: &mut Command) -> Result<()> {
+    let unistd::User { name, uid, gid, dir, .. } = caller::user()?;
+    let groups = unistd::getgrouplist(&CString::new(name.as_str())?, gid)?;
+    command.env("HOME", dir).env("USER", &name).env("LOGNAME", &name);
+    for variable in ["SUDO_UID", "SUDO_GID", "SUDO_USER", "SUDO_COMMAND"] {
+        command.env_remove(variable);
+    }
+
+    // SAFETY: these are system calls, whose arguments were allocated before.
+    unsafe {
+        command.pre_exec(move || {
+            unistd::setgroups(&groups)?;
+            unistd::setgid(gid)?;
+            Ok(unistd::setuid(uid)?)
+        });
+    }
+    Ok(())
+}
+
+async fn export_logs(settings: &Settings, options: &UpOptions) -> Result<()> {
+    let Some(directory) = &options.export_logs else { return Ok(()) };
+    let installation =
+        Installation::resolve(settings.clone(), Need { scope: Scope::Machine, may_be_new: true })?;
+    if installation.local()?.plan.is_none() {
+        return Ok(());
+    }
+    logs::export(&installation, directory).await.context("export the logs")
+}
+
+/// A status as a shell reports it.
+fn exit_code(status: ExitStatus) -> i32 {
+    status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default())
+}
+
+/// The signals that ask this process to end. It passes them on, and ends after its child.
+struct Signals {
+    interrupt: unix::Signal,
+    terminate: unix::Signal,
+    hang_up: unix::Signal,
+    received: Option<Signal>,
+}
+
+impl Signals {
+    fn catch() -> Result<Signals> {
+        Ok(Signals {
+            interrupt: unix::signal(SignalKind::interrupt())?,
+            terminate: unix::signal(SignalKind::terminate())?,
+            hang_up: unix::signal(SignalKind::hangup())?,
+            received: None,
+        })
+    }
+
+    /// Runs `command` to its end. It gets `when_orphaned` if this process is killed.
+    async fn supervise(
+        &mut self,
+        mut command: Command,
+        when_orphaned: Signal,
+    ) -> std::io::Result<ExitStatus> {
+        // SAFETY: prctl is a single system call.
+        unsafe { command.pre_exec(move || Ok(nix::sys::prctl::set_pdeathsig(when_orphaned)?)) };
+        let mut child = tokio::process::Command::from(command).spawn()?;
+
+        loop {
+            let signal = tokio::select! {
+                status = child.wait() => return status,
+                _ = self.interrupt.recv() => Signal::SIGINT,
+                _ = self.terminate.recv() => Signal::SIGTERM,
+                _ = self.hang_up.recv() => Signal::SIGHUP,
+            };
+            self.received = Some(signal);
+
+            // A terminal sends Ctrl-C to the child itself, and test runners take a second one for "do not clean up".
+            let is_from_terminal =
+                signal == Signal::SIGINT && unistd::tcgetpgrp(std::io::stdin()) == Ok(unistd::getpgrp());
+            if let Some(id) = child.id().filter(|_| !is_from_terminal) {
+                let _ = kill(Pid::from_raw(id as i32), signal);
+            }
+        }
+    }
+}
