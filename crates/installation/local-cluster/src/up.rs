@@ -10,6 +10,7 @@ use credentials::{Key, Request};
 use host::process;
 use ip_family::IpFamily;
 use node::config::Part;
+use node::failover::PROVEN_NODES;
 use terminal::{CommandLine, command, print_line};
 
 use crate::files::Files;
@@ -91,6 +92,11 @@ pub async fn up(config: &Config, stored: Option<Plan>, start: Start<'_>) -> Resu
     for directory in &config.output_dirs {
         atomic_file::create_directories(directory)
             .with_context(|| format!("create {}", directory.display()))?;
+    }
+
+    // Nodes that start together must not take the slower ones for dead.
+    if plan.running_nodes() == 0 && !matches!(start, Start::Only(_)) {
+        plan.data_dirs().iter().try_for_each(|data_dir| mounts::remove_tree(&data_dir.join(PROVEN_NODES)))?;
     }
 
     let switch = network::switch(&plan, &config.node.cluster.service_cidr)?;
@@ -341,9 +347,9 @@ fn enlist(config: &Config, plan: &mut Plan, save: impl FnOnce(&Plan) -> Result<(
 
 /// Makes a copy refuse the kubeconfigs of its original and of the other copies, and forget their addresses.
 async fn part_from_original(plan: &mut Plan) -> Result<()> {
-    // These files have the flags of each node's last start, the servers that an agent knows, and the node's addresses.
+    // These files have the flags of each node's last start, and the servers that an agent knows.
     for data_dir in plan.data_dirs() {
-        for name in [data_dir::UP_FLAGS, "cluster.json", "pki/kubelet.crt", "pki/kubelet.key"] {
+        for name in [data_dir::UP_FLAGS, "cluster.json"] {
             mounts::remove_tree(&data_dir.join(name))?;
         }
     }

@@ -5,8 +5,12 @@ use component::Supervisor;
 
 use crate::config::{Config, Node, Part};
 
+/// In the data directory: the other nodes that have answered, which count as dead if they do not after a boot. A purge
+/// deletes the file with the kubelet's directory.
+pub const PROVEN_NODES: &str = "kubelet/proven-nodes.json";
+
 /// `reader` watches Nodes. Only a server has an `admin`.
-pub fn start(
+pub(crate) fn start(
     components: &mut Supervisor,
     settings: &Config,
     node: &Node,
@@ -19,8 +23,7 @@ pub fn start(
         has_flannel: settings.has(Part::Flannel),
         dns_port: crate::addons::DNS_PORT,
         memory_file: settings.run_dir.join(host::run_dir::SILENT_NODES),
-        // A purge deletes it with the kubelet's directory.
-        proven_file: settings.data_dir.join("kubelet/proven-nodes.json"),
+        proven_file: settings.data_dir.join(PROVEN_NODES),
         eviction_rates: settings.eviction_rates,
         verdicts: node.liveness.clone(),
         metrics: kubelet.node_metrics.clone(),

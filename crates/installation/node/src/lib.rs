@@ -13,7 +13,7 @@ mod disabled;
 pub mod dns_endpoints;
 mod dns_policies;
 pub mod edge;
-mod failover;
+pub mod failover;
 pub mod flags;
 mod former_range;
 pub mod images;

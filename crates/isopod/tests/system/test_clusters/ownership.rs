@@ -57,9 +57,10 @@ fn a_node_has_the_usual_paths(host: &Host<'_>) {
 /// The cluster `a` is stopped.
 fn a_copy_is_a_cluster_of_its_own(host: &Host<'_>) {
     host.run("cp -a /var/lib/isopod-a /var/lib/isopod-copy");
-    host.fails("isopod up --name copy", "is the kubeconfig of the cluster in /var/lib/isopod-a");
+    let refusal = "is the kubeconfig of the cluster in /var/lib/isopod-a";
+    host.fails("isopod up --name copy --write-kubeconfig /etc/isopod/a.yaml", refusal);
 
-    host.run("isopod up --name copy --write-kubeconfig /etc/isopod/copy.yaml");
+    host.run("isopod up --name copy");
     host.awaits("curl -sS -m 5 127.0.0.1:8080", "first");
     host.in_site("copy", "echo copy >/claim/index.html");
     host.run("isopod down --name copy --purge --force");
