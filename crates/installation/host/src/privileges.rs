@@ -14,6 +14,9 @@ use nix::unistd::{AccessFlags, access, geteuid};
 /// The whole message for a user who has left out sudo.
 pub const NEEDS_ROOT: &str = "this command needs root. Run it with sudo";
 
+/// The `cgroup_root` of a node whose pods get no cgroups, and so no limits. An ordinary user may have none to give.
+pub const NO_CGROUPS: &str = "none";
+
 /// Fails, with the remedy, unless this process may run pods below the cgroup `cgroup_root`.
 pub fn check_for_node(cgroup_root: &str) -> Result<()> {
     ensure!(geteuid().is_root(), NEEDS_ROOT);
@@ -21,7 +24,7 @@ pub fn check_for_node(cgroup_root: &str) -> Result<()> {
     let abilities = [
         (may_mount(), "create namespaces and mounts (CAP_SYS_ADMIN)"),
         (may_configure_network(), "configure the network (CAP_NET_ADMIN)"),
-        (may_create_cgroups(cgroup_root), "write to /sys/fs/cgroup"),
+        (cgroup_root == NO_CGROUPS || may_create_cgroups(cgroup_root), "write to /sys/fs/cgroup"),
     ];
     let missing =
         Vec::from_iter(abilities.iter().filter(|(is_allowed, _)| !is_allowed).map(|(_, what)| *what));

@@ -31,7 +31,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Resul
     }
 
     keeper::stop(plan).await?;
-    network::remove(plan)?;
+    network::remove(plan).await?;
     futures::future::try_join_all(plan.numbers().map(|number| machines::switch_off(plan, number))).await?;
     plan.namespace_dir().remove()?;
     host::node_cleanup::remove_cgroups(&plan.cgroup_root);

@@ -9,9 +9,9 @@ use node::usual_paths::{CNI_BIN_DIR, CNI_CONF_DIR};
 
 use crate::mount::Mount;
 use crate::plan::{Plan, resolved};
-use crate::shared_registries;
 use crate::template::{self, Saved};
 use crate::view::{self, Detached, Layers};
+use crate::{rootless, shared_registries};
 
 /// In a node's data directory: what the node has written to its view of the host's files.
 pub const CHANGES: &str = "files";
@@ -55,6 +55,9 @@ impl Files {
         for path in [CNI_BIN_DIR, CNI_CONF_DIR].into_iter().filter(|_| !has_flannel) {
             own.push(Mount::new(data_dir.join(path[1..].replace('/', "-")), path));
         }
+
+        // The network plugins keep their results there, and the host's directory is closed to ordinary users.
+        own.extend(plan.is_rootless.then(|| Mount::new(run_dir.join("cni-results"), "/var/lib/cni")));
 
         let saved =
             plan.template.as_deref().map(|id| template::saved_node(id, &plan.name(number))).transpose()?;
@@ -117,10 +120,10 @@ impl Files {
         detached.into_iter().try_for_each(Detached::attach)
     }
 
-    /// The directory with all of the node's volumes. For a fork, it is mounted below `stage`.
+    /// The directory with all of the node's volumes. For a fork of root's, it is mounted below `stage`.
     fn volumes(&self, stage: &Path) -> Result<PathBuf> {
         let saved = self.saved.as_ref().map(|saved| saved.layers(VOLUMES)).unwrap_or_default();
-        if saved.is_empty() {
+        if saved.is_empty() || rootless::is_rootless() {
             return Ok(self.data_dir.join(VOLUMES));
         }
 

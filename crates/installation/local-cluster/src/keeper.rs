@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use crate::network::SWITCH;
 use crate::plan::Plan;
 use crate::registry::{self, Access, Registry};
-use crate::{kubeconfig, published_ports, view};
+use crate::{kubeconfig, programs, published_ports, uplink, view};
 
 /// In the keeper's directory: its [`Orders`].
 const ORDERS: &str = "orders.json";
@@ -98,16 +98,7 @@ pub(crate) async fn stop(plan: &Plan) -> Result<()> {
 
 /// The keeper with this directory. It is known by its command line, because the directory may have been deleted.
 fn find(directory: &Path) -> Option<i32> {
-    let arguments = format!("\0keeper\0{}\0", directory.display());
-    let is_keeper = |pid: &i32| {
-        let is_roots = Path::new(&format!("/proc/{pid}")).metadata().is_ok_and(|process| process.uid() == 0);
-        is_roots
-            && std::fs::read(format!("/proc/{pid}/cmdline"))
-                .is_ok_and(|line| line.ends_with(arguments.as_bytes()))
-    };
-
-    let entries = std::fs::read_dir("/proc").ok()?;
-    entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).find(is_keeper)
+    programs::find_process(&format!("\0keeper\0{}\0", directory.display()))
 }
 
 /// The keeper's process. It ends when the cluster's network is gone.
@@ -116,7 +107,8 @@ pub async fn run(directory: &Path) -> Result<()> {
     let Orders { plan, user, .. } = read_orders(directory)?;
     let machines: Vec<_> = plan.numbers().filter_map(|number| plan.machine(number)).collect();
 
-    let _held = plan.published.iter().map(published_ports::hold).collect::<Result<Vec<_>>>()?;
+    let held = plan.held_ports().map(published_ports::hold).collect::<Result<Vec<_>>>()?;
+    let _forwarding = forward_ports(&plan, &held)?;
     let _registry = serve_registry(&plan, user)?;
     let mut dns = dns_relay::Relay::start(machines.iter().map(|machine| machine.network.clone()).collect());
     let replaced = Watcher::new()?;
@@ -143,6 +135,20 @@ pub async fn run(directory: &Path) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// For a cluster without root, passes the connections to the `held` ports on. Firewall rules do that for root's.
+fn forward_ports(plan: &Plan, held: &[std::net::TcpListener]) -> Result<JoinSet<()>> {
+    let mut servers = JoinSet::new();
+    let Some(uplink) = uplink::find(plan).map(Arc::new) else { return Ok(servers) };
+
+    for (port, listener) in plan.held_ports().zip(held) {
+        let address = if Some(*port) == plan.api_port { plan.server_address() } else { plan.node_address(1) };
+        listener.set_nonblocking(true)?;
+        let listener = tokio::net::TcpListener::from_std(listener.try_clone()?)?;
+        servers.spawn(uplink::forward(listener, uplink.clone(), SocketAddr::new(address, port.node)));
+    }
+    Ok(servers)
 }
 
 /// Serves the registry on the loopback of the host and of each machine, so that an image has one name everywhere.

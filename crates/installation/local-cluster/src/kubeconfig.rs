@@ -28,7 +28,7 @@ pub fn original(plan: &Plan) -> Option<String> {
     std::fs::read_to_string(written_by(plan, 1)).ok()
 }
 
-/// Copies the first server's kubeconfig to the host, with the address that outlasts that server.
+/// Copies the first server's kubeconfig to the host, with an address that the host reaches and that outlasts that server.
 pub fn copy_to_host(plan: &Plan) -> Result<()> {
     let source = written_by(plan, 1);
     let Some(target) = plan.kubeconfig.as_ref().filter(|target| **target != source) else { return Ok(()) };
@@ -37,8 +37,10 @@ pub fn copy_to_host(plan: &Plan) -> Result<()> {
         let mut original = File::open(&source)?;
         let mut text = String::new();
         original.read_to_string(&mut text)?;
-        let url = |address| membership::url(address, 0).trim_end_matches('0').to_owned();
-        let text = text.replace(&url(plan.node_address(1)), &url(plan.server_address()));
+        let text = with_hosts_address(plan, &text);
+        if std::fs::read_to_string(target).is_ok_and(|present| present == text) {
+            return std::fs::set_permissions(target, original.metadata()?.permissions());
+        }
 
         std::fs::create_dir_all(target.parent().unwrap_or(target))?;
         let mut replacement = atomic_file::Replacement::begin(target, original.metadata()?.mode() & 0o777)?;
@@ -49,6 +51,17 @@ pub fn copy_to_host(plan: &Plan) -> Result<()> {
         replacement.commit_without_sync()
     };
     copy().with_context(|| format!("write {}", target.display()))
+}
+
+fn with_hosts_address(plan: &Plan, text: &str) -> String {
+    let without_port = |address| membership::url(address, 0).trim_end_matches('0').to_owned();
+    let own = without_port(plan.node_address(1));
+    match plan.api_port {
+        Some(port) => {
+            text.replace(&format!("{own}{}", port.node), &membership::url(port.address.into(), port.host))
+        }
+        None => text.replace(&own, &without_port(plan.server_address())),
+    }
 }
 
 /// Deletes the kubeconfig at `path` if it leads to this cluster alone.

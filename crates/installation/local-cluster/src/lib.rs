@@ -6,7 +6,7 @@
 //! process on the host, the [`keeper`], serves the cluster while it runs.
 //!
 //! A [`template`] is a saved cluster, and a _fork_ is a cluster that starts from one. A [`tied`] cluster lasts as long as
-//! one command.
+//! one command. An ordinary user's clusters live in a user namespace, which [`rootless`] makes.
 //!
 //! # Invariants
 //!
@@ -30,10 +30,12 @@ mod programs;
 pub mod publish;
 mod published_ports;
 pub mod registry;
+pub mod rootless;
 mod shared_registries;
 pub mod template;
 pub mod tied;
 mod up;
+mod uplink;
 mod view;
 
 pub use down::{DownOptions, disconnect, down, stop_nodes};

@@ -7,22 +7,43 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 use crate::plan::{Plan, resolved};
+use crate::rootless;
 
 /// The directory with what belongs to the host and to no cluster. `--name` cannot give a data directory this name.
-pub const DIRECTORY: &str = "/var/lib/isopod.d";
+const OF_SYSTEM: &str = "/var/lib/isopod.d";
+/// The same below the home of an ordinary user.
+const OF_USER: &str = ".local/share/isopod.d";
+const CLUSTERS: &str = "clusters";
+
+/// The directory with the list and the templates of the user for whom this process works.
+pub(crate) fn base() -> PathBuf {
+    match std::env::home_dir() {
+        Some(home) if rootless::is_rootless() => resolved(&home.join(OF_USER)),
+        _ => OF_SYSTEM.into(),
+    }
+}
 
 fn directory() -> PathBuf {
-    Path::new(DIRECTORY).join("clusters")
+    base().join(CLUSTERS)
 }
 
 fn file_of(plan: &Plan) -> PathBuf {
     directory().join(format!("{}.json", plan.id))
 }
 
-/// The plans of all test clusters, running or not, by their data directories.
+/// The plans of this user's test clusters, running or not, by their data directories.
 pub fn all() -> Result<Vec<Plan>> {
+    read(&directory())
+}
+
+/// The plans of root's test clusters, which every user may read.
+pub fn of_system() -> Result<Vec<Plan>> {
+    read(&Path::new(OF_SYSTEM).join(CLUSTERS))
+}
+
+fn read(directory: &Path) -> Result<Vec<Plan>> {
     let mut plans = Vec::new();
-    for path in mounts::entries(&directory()).with_context(|| format!("read {}", directory().display()))? {
+    for path in mounts::entries(directory).with_context(|| format!("read {}", directory.display()))? {
         if path.extension().is_some_and(|extension| extension == "json") {
             plans.extend(Plan::read(&path)?);
         }
@@ -54,14 +75,10 @@ impl Lock {
         let take = || {
             std::fs::create_dir_all(directory())?;
             // Whoever can open the file can lock it.
-            let file = File::options()
-                .append(true)
-                .create(true)
-                .mode(0o600)
-                .open(Path::new(DIRECTORY).join("lock"))?;
+            let file = File::options().append(true).create(true).mode(0o600).open(base().join("lock"))?;
             file.lock().map(|()| Lock { _file: file })
         };
-        take().with_context(|| format!("lock the list of test clusters in {DIRECTORY}"))
+        take().with_context(|| format!("lock the list of test clusters in {}", base().display()))
     }
 
     /// The listed clusters but the one in `data_dir`. Forgets the stopped ones whose directories were deleted. A fork

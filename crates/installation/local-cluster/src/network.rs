@@ -12,6 +12,7 @@ use terminal::print_line;
 use crate::plan::{Origin, Plan};
 use crate::programs::{feed, run};
 use crate::published_ports;
+use crate::uplink::{self, on_host};
 
 /// The name of the network namespace with the bridge that connects all machines.
 pub const SWITCH: &str = "switch";
@@ -61,17 +62,18 @@ fn add_link(near: Option<&Machine>, name: &str, peer: &[&str], far: &Machine) ->
 /// Returns the cluster's switch. If there is none, creates it, links it to the host, and routes `service_ranges` to it.
 pub fn switch(plan: &Plan, service_ranges: &[IpNet]) -> Result<Machine> {
     let namespace_dir = plan.namespace_dir();
+    namespace_dir.prepare()?;
+    uplink::start(plan).context("connect the nodes to the outside")?;
     if let Some(switch) = namespace_dir.find(SWITCH) {
         return Ok(switch);
     }
 
-    namespace_dir.prepare()?;
     let switch = namespace_dir.make_network(SWITCH)?;
-    let connected = connect_host(plan, &switch);
+    let connected = on_host(plan, || connect_host(plan, &switch));
     connected.inspect_err(|_| namespace_dir.remove_machine(SWITCH)).context("create the nodes' network")?;
 
     // All copies of a cluster have the same cluster IPs, so a route would lead some of their tests to the wrong one.
-    if plan.origin == Origin::Empty {
+    if plan.origin == Origin::Empty && !plan.is_rootless {
         service_ranges.iter().for_each(|services| route_services(plan, services));
     }
     Ok(switch)
@@ -164,6 +166,10 @@ pub fn unplug(plan: &Plan, number: u8) {
 
 /// Replaces the host's firewall rules for the cluster.
 pub fn apply_rules(plan: &Plan) -> Result<()> {
+    on_host(plan, || replace_rules(plan))
+}
+
+fn replace_rules(plan: &Plan) -> Result<()> {
     let link = plan.host_link();
     if let Err(error) = flannel::accept_link(&link) {
         terminal::note!(
@@ -221,7 +227,12 @@ fn delete_tables(plan: &Plan) -> String {
 }
 
 /// Removes the host's interface and firewall rules for the cluster.
-pub fn remove(plan: &Plan) -> Result<()> {
+pub async fn remove(plan: &Plan) -> Result<()> {
+    // Without root, they are in the uplink, and go with it.
+    if plan.is_rootless {
+        return uplink::stop(plan).await;
+    }
+
     let link = plan.host_link();
     let _ = ip(None, &[format!("link delete {link}")]);
     if let Err(error) = flannel::forget_link(&link) {

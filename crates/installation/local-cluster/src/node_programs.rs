@@ -31,6 +31,8 @@ const ENDS_WITHIN: Duration = Duration::from_secs(40);
 /// How long the other nodes may go on avoiding a node that is Ready again.
 const HEARD_WITHIN: Duration = Duration::from_secs(60);
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// Each attempt sets up a client, so it must not take the CPU from the server that it waits for.
+const API_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The flags of `up` that are not passed on to the servers as given, because each machine gets its own value or because
@@ -202,7 +204,7 @@ impl Programs<'_> {
             if matches!(timeout(ANSWER_WITHIN, self.can_agents_join()).await, Ok(Ok(true))) {
                 return true;
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(API_POLL_INTERVAL).await;
         }
         false
     }
@@ -213,9 +215,9 @@ impl Programs<'_> {
         if !node_token::file(&plan.data_of(1)).exists() {
             return Ok(false);
         }
-        tokio::net::TcpStream::connect((plan.server_address(), self.config.api_port)).await?;
+        kubeconfig::copy_to_host(plan)?;
 
-        let client = client_of(&kubeconfig::written_by(plan, 1)).await?;
+        let client = client_of(&self.config.kubeconfig).await?;
         let settings =
             kube::Api::<ConfigMap>::namespaced(client, "kube-system").get(cluster_info::SETTINGS).await?;
         let host = IpNet::from(plan.node_address(0)).to_string();

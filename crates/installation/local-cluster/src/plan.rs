@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use host::namespaces::{Machine, NamespaceDir};
+use host::privileges::NO_CGROUPS;
 use ip_family::IpFamily;
 use mounts::is_same_file;
 use serde::{Deserialize, Serialize};
@@ -54,6 +55,11 @@ pub struct Plan {
     /// Whether each node has a copy-on-write view of the host's files. Otherwise the nodes write to the host's own.
     #[serde(default)]
     pub(crate) has_own_files: bool,
+    /// Whether the cluster is an ordinary user's.
+    #[serde(default)]
+    pub is_rootless: bool,
+    /// The port on the host's loopback that leads to the API. Only a cluster without root has one.
+    pub(crate) api_port: Option<Port>,
     /// The ID of the template whose files this fork shares.
     pub template: Option<String>,
     #[serde(default)]
@@ -114,6 +120,7 @@ impl Plan {
             name: None,
             kubeconfig: None,
             published: Vec::new(),
+            api_port: None,
             ..stored
         };
         plan.former_registry_ports.extend(plan.registry_port.take());
@@ -166,7 +173,19 @@ impl Plan {
                 break;
             }
         }
-        self.cgroup_root = format!("{}/isopod-{}", parent_cgroup.trim_end_matches('/'), self.id);
+        self.take_cgroup(parent_cgroup);
+    }
+
+    pub(crate) fn take_cgroup(&mut self, parent: &str) {
+        self.cgroup_root = match parent {
+            NO_CGROUPS => NO_CGROUPS.to_owned(),
+            _ => format!("{}/isopod-{}", parent.trim_end_matches('/'), self.id),
+        };
+    }
+
+    /// Whether the pods get cgroups, which their limits need.
+    pub fn has_cgroups(&self) -> bool {
+        self.cgroup_root != NO_CGROUPS
     }
 
     /// Moves the machines and load balancers to `subnet`.
@@ -238,7 +257,16 @@ impl Plan {
     pub fn serves(&self, url: &str) -> bool {
         let url = url.parse::<http::Uri>().unwrap_or_default();
         let address = url.host().and_then(|host| host.trim_matches(['[', ']']).parse().ok());
-        self.copied_from.is_none() && address == Some(self.server_address())
+        let is_same = match self.api_port {
+            Some(port) => address == Some(IpAddr::V4(port.address)) && url.port_u16() == Some(port.host),
+            None => address == Some(self.server_address()),
+        };
+        is_same && self.copied_from.is_none()
+    }
+
+    /// The ports of the host that lead to the cluster.
+    pub(crate) fn held_ports(&self) -> impl Iterator<Item = &Port> {
+        self.published.iter().chain(&self.api_port)
     }
 
     /// The data directory of machine `number`.
@@ -257,7 +285,11 @@ impl Plan {
     }
 
     pub(crate) fn cgroup_of(&self, number: u8) -> String {
-        format!("{}/{}", self.cgroup_root, self.name(number))
+        if self.has_cgroups() {
+            format!("{}/{}", self.cgroup_root, self.name(number))
+        } else {
+            NO_CGROUPS.to_owned()
+        }
     }
 
     pub(crate) fn namespace_dir(&self) -> NamespaceDir {

@@ -19,7 +19,7 @@ pub fn hold(port: &Port) -> Result<TcpListener> {
 /// The ports that `--publish` asks for, each with a number. One that may have any number keeps its `earlier` one if it
 /// can. Fails if a port is taken, except by the cluster's keeper, which has the ports of `held`.
 pub fn choose(wanted: &[Port], earlier: &[Port], held: Option<&Plan>) -> Result<Vec<Port>> {
-    let mut own: Vec<u16> = held.iter().flat_map(|plan| &plan.published).map(|port| port.host).collect();
+    let mut own: Vec<u16> = held.iter().flat_map(|plan| plan.held_ports()).map(|port| port.host).collect();
     // All ports are held at once, so that a port that is named twice fails, too.
     let mut listeners = Vec::new();
     let mut take = |port: &Port| {

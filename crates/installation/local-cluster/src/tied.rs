@@ -34,7 +34,7 @@ pub struct Tie {
 }
 
 fn directory() -> PathBuf {
-    Path::new(list::DIRECTORY).join("ties")
+    list::base().join("ties")
 }
 
 impl Tie {

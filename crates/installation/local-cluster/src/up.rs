@@ -1,12 +1,14 @@
 //! Starts a test cluster, or some of its nodes.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use credentials::{Key, Request};
+use host::privileges::NO_CGROUPS;
 use host::process;
 use ip_family::IpFamily;
 use node::config::Part;
@@ -20,7 +22,7 @@ use crate::plan::{Origin, Plan, resolved};
 use crate::publish::Port;
 use crate::registry::{self, WantedPort};
 use crate::template::Template;
-use crate::{keeper, list, machines, network, published_ports, shared_registries};
+use crate::{keeper, list, machines, network, published_ports, rootless, shared_registries, uplink};
 
 /// The values of flags, by the flags' names.
 pub type Flags = BTreeMap<String, Vec<String>>;
@@ -185,6 +187,9 @@ fn wanted_plan(config: &Config, stored: Option<Plan>) -> Result<Plan> {
         Some(plan) => plan,
         None => new_plan(config)?,
     };
+    if plan.is_rootless {
+        check_rootless(config, &plan)?;
+    }
     if nodes.is_some_and(|nodes| nodes < plan.nodes) {
         bail!(
             "the cluster has {} nodes. To make it smaller, remove it first: {}",
@@ -203,7 +208,12 @@ fn wanted_plan(config: &Config, stored: Option<Plan>) -> Result<Plan> {
     );
 
     let held = keeper::held_plan(&plan);
-    plan.published = published_ports::choose(&config.publish, &plan.published, held.as_ref())?;
+    let api =
+        plan.is_rootless.then_some(Port { address: Ipv4Addr::LOCALHOST, host: 0, node: config.api_port });
+    let wanted: Vec<Port> = config.publish.iter().copied().chain(api).collect();
+    plan.published =
+        published_ports::choose(&wanted, &plan.held_ports().copied().collect::<Vec<_>>(), held.as_ref())?;
+    plan.api_port = plan.published.pop_if(|_| api.is_some());
     registry::choose_port(&mut plan, config.registry_port, held.as_ref())?;
 
     pki::kubeconfigs::check_replaceable(&config.kubeconfig)?;
@@ -230,6 +240,25 @@ fn check_flags(config: &Config) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Fails unless an ordinary user has what the cluster needs.
+fn check_rootless(config: &Config, plan: &Plan) -> Result<()> {
+    uplink::check()?;
+    ensure!(plan.has_own_files, "without root, the nodes cannot mount the host's /");
+    ensure!(
+        plan.running_nodes() == 0 || !plan.has_cgroups() || parent_cgroup(config) != NO_CGROUPS,
+        "this cluster's pods have cgroups, which this shell cannot use. Put systemd-run --user --scope before the command"
+    );
+    Ok(())
+}
+
+/// The cgroup below which a cluster that starts now gets its own.
+fn parent_cgroup(config: &Config) -> String {
+    match rootless::is_rootless() && config.node.cgroup_root.is_empty() {
+        true => rootless::delegated_cgroup().unwrap_or_else(|| NO_CGROUPS.to_owned()),
+        false => config.node.cgroup_root.clone(),
+    }
 }
 
 /// Returns a stored plan if its cluster can start, and `None` if nothing is left of that cluster.
@@ -275,6 +304,7 @@ fn new_plan(config: &Config) -> Result<Plan> {
         families: node.cluster.cluster_cidr.iter().map(|range| IpFamily::of(range.addr())).collect(),
         data_dir: resolved(&node.data_dir),
         run_dir: resolved(&node.run_dir),
+        is_rootless: rootless::is_rootless(),
         has_own_files: !config.mounts.iter().any(Mount::is_whole_host),
         ..Plan::default()
     })
@@ -337,8 +367,10 @@ fn enlist(config: &Config, plan: &mut Plan, save: impl FnOnce(&Plan) -> Result<(
         plan.origin = Origin::NewCopy;
     }
     if plan.copied_from.take().is_some() || plan.id.is_empty() {
-        plan.take_id(&config.node.cgroup_root, &others);
+        plan.take_id(&parent_cgroup(config), &others);
         plan.take_subnet(network::free_subnet(plan, &others)?);
+    } else if plan.is_rootless && plan.running_nodes() == 0 {
+        plan.take_cgroup(&parent_cgroup(config));
     }
 
     lock.put(plan)?;

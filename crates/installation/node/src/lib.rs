@@ -186,6 +186,7 @@ pub fn start(
     config.cluster_dns = settings.cluster_dns()?;
     config.cluster_domain = settings.cluster.cluster_domain.clone();
     config.cgroup_root = settings.cgroup_root.clone();
+    config.containerd.has_cgroups = settings.cgroup_root != host::privileges::NO_CGROUPS;
     if settings.has(Part::ClusterDns) {
         config.labels.insert(dns_endpoints::LABEL.into(), "true".into());
     }

@@ -23,7 +23,8 @@ pub fn reader(command: &str) -> Option<Reader> {
     match command {
         "up" | "server" | "config" | "adopt" => Some(Reader::Server),
         "agent" => Some(Reader::Agent),
-        "cluster" | "keeper" | "await-tie" | "envtest" | "manual" | "version" | "completions" => None,
+        "cluster" | "keeper" | "await-tie" | "hold-session" | "envtest" | "manual" | "version"
+        | "completions" => None,
         _ if Component::has_subcommand(command) => None,
         _ => Some(Reader::Command),
     }

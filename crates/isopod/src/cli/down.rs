@@ -15,7 +15,7 @@ use terminal::{Consent, note, print_line};
 use crate::cli::down_plan::Teardown;
 use crate::cli::installation::{Installation, Local, Outage, Role, Scope};
 use crate::cli::server::{ServerParts, leaving};
-use crate::cli::{impact, kubeconfig, rehearsal};
+use crate::cli::{impact, kubeconfig, rehearsal, test_cluster};
 use crate::settings::ClusterPaths;
 
 /// How long a server or an agent gets to exit after it was asked to stop.
@@ -42,6 +42,7 @@ pub struct Options {
 /// process, node or data to lose.
 pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     let local = installation.local()?;
+    local.plan.as_ref().filter(|_| !options.consent.dry_run).map(test_cluster::check_user).transpose()?;
     if options.purge
         && let Some(other) = installation.other_in(Scope::Server)
         && let Some(other_local) = other.probably_local()

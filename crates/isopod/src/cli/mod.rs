@@ -249,6 +249,9 @@ pub enum Command {
     /// Serve a test cluster from the host: its ports, registry and DNS relay
     #[command(hide = true)]
     Keeper { directory: PathBuf },
+    /// Hold the user namespace of an ordinary user's test clusters
+    #[command(hide = true)]
+    HoldSession,
     /// Remove the test cluster of a command once that command's process is gone
     #[command(hide = true)]
     AwaitTie { file: PathBuf },
@@ -364,7 +367,8 @@ fn match_line(definition: &mut clap::Command, line: Vec<OsString>) -> Result<cla
         .map_err(|answer| arguments::with_counterpart(help::shorten(definition.clone(), &line, answer)))
 }
 
-/// Parses this process's command line. A mistake in it, or a request for help, is an error of clap.
+/// Parses this process's command line. A mistake in it, or a request for help, is an error of clap. Must be called while
+/// there is a single thread, because an ordinary user's command may have to enter a user namespace.
 pub fn parse() -> anyhow::Result<Invocation> {
     let line = std::env::args_os().collect();
     if let Err(error) = secret_flags::hide_from_process_list() {
@@ -389,7 +393,15 @@ pub fn parse() -> anyhow::Result<Invocation> {
     };
     let Some(reader) = matches.subcommand_name().and_then(arguments::reader) else { return Ok(invocation) };
 
-    let mut settings = Settings::load(Input::new(arguments::written(&matches)?)?, reader);
+    let starts_test_cluster =
+        matches!(&invocation.cli.command, Command::Up { options, .. } if options.make_test_cluster());
+    let input = Input { starts_test_cluster, ..Input::new(arguments::written(&matches)?)? };
+    let mut settings = Settings::load(input.clone(), reader);
+    if test_cluster::needs_session(&invocation.cli.command, &settings) {
+        // SAFETY: the command line is parsed before any other thread starts.
+        unsafe { local_cluster::rootless::enter()? };
+        settings = Settings::load(input, reader);
+    }
     if matches!(invocation.cli.command, Command::Server { command: None, .. } | Command::Agent) {
         settings = settings.or_fallback();
     }
@@ -523,6 +535,7 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         Command::EnableHelmCharts => helm_charts::enable(&cluster()?).await,
         Command::Envtest(flags) => envtest::run(&flags),
         Command::Keeper { directory } => local_cluster::keeper::run(&directory).await,
+        Command::HoldSession => local_cluster::rootless::hold(),
         Command::AwaitTie { file } => local_cluster::tied::await_end(&file),
         Command::Manual { directory } => manual(&directory),
         Command::Version => {

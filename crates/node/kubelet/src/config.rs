@@ -295,6 +295,7 @@ impl Config {
                 cni_conf_dir: data_dir.join("cni/net.d"),
                 registry_dir: data_dir.join("containerd/registries"),
                 systemd_cgroup: false,
+                has_cgroups: true,
                 selinux: false,
                 shim: Default::default(),
                 pod_helper: None,

@@ -398,6 +398,13 @@ async fn image_dir(cri: &cri::Cri, config: &Config) -> std::path::PathBuf {
 
 /// Detects the machine's cgroups, applies the settings to them, and prepares the parent cgroup of all pods.
 fn prepare_cgroups(config: &Config, machine: &Machine) -> Cgroups {
+    if !config.containerd.has_cgroups {
+        tracing::warn!(
+            "this node has no cgroups, so its pods' limits do not hold, and their usage is not measured"
+        );
+        return Cgroups::absent(machine.memory_bytes as i64);
+    }
+
     let mut cgroups =
         Cgroups::detect(config.systemd_cgroup, &config.cgroup_root, machine.memory_bytes as i64);
     cgroups.pids_max = config.pod_pids_limit;

@@ -60,7 +60,10 @@ impl Template {
 fn unpack(file: &Path) -> Result<Template> {
     File::open(file)?;
     let text = run(tar("--extract", file).args(["--to-stdout", "--occurrence", DESCRIPTION]));
-    let id = Description::parse(&text.context("it is no file of isopod template export")?)?.id;
+    let description = Description::parse(&text.context("it is no file of isopod template export")?)?;
+    description.check_user()?;
+
+    let id = description.id;
     let place = directory().join(&id);
     {
         let list = list::Lock::take()?;

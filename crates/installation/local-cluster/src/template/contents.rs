@@ -101,6 +101,7 @@ impl Template {
             created: jiff::Timestamp::from_second(jiff::Timestamp::now().as_second())?,
             release: env!("CARGO_PKG_VERSION").to_owned(),
             architecture: std::env::consts::ARCH.to_owned(),
+            is_rootless: plan.is_rootless,
             nodes: plan.nodes,
             prefix: plan.prefix.clone(),
             families: plan.families.clone(),
@@ -126,6 +127,14 @@ impl Template {
             let shared = template.join("shared/nodes").join(plan.name(number));
             for name in IMMUTABLE_OF_NODE {
                 link_each(&shared.join(name), &plan.data_of(number).join(name))?;
+            }
+
+            // An overlay without root cannot rename a directory of its lower layers, as databases and the trash do. So
+            // such a fork copies its volumes, and each layer of them is complete.
+            if plan.is_rootless {
+                let newest =
+                    layer(template, self.description.layers.saturating_sub(1)).join(plan.name(number));
+                copy(&existing([newest.join(VOLUMES)]), &plan.data_of(number))?;
             }
         }
         Ok(())

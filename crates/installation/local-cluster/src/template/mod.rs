@@ -26,8 +26,8 @@ use ip_family::IpFamily;
 use serde::{Deserialize, Serialize};
 
 pub use self::contents::check_source;
-use crate::list;
 use crate::up::Flags;
+use crate::{list, rootless};
 
 const DESCRIPTION: &str = "template.json";
 const FORMAT: u32 = 1;
@@ -45,6 +45,8 @@ pub struct Description {
     /// The version of Isopod that created it.
     pub release: String,
     architecture: String,
+    /// Whether an ordinary user has created it. Overlays then have other attributes than root's.
+    is_rootless: bool,
     pub nodes: u8,
     pub(crate) prefix: String,
     pub(crate) families: Vec<IpFamily>,
@@ -80,6 +82,16 @@ impl Description {
         ensure!(is_name(id) && is_name(prefix) && *nodes > 0, "its description is damaged");
         ensure!(architecture == std::env::consts::ARCH, "its images are for {architecture} processors");
         Ok(description)
+    }
+
+    /// Fails unless the user for whom this process works can start forks of the template.
+    fn check_user(&self) -> Result<()> {
+        let how = if self.is_rootless { "without" } else { "with" };
+        ensure!(
+            self.is_rootless == rootless::is_rootless(),
+            "it was created {how} root, and its forks start only that way"
+        );
+        Ok(())
     }
 }
 
@@ -117,12 +129,12 @@ impl Held {
 }
 
 fn directory() -> PathBuf {
-    Path::new(list::DIRECTORY).join("templates")
+    list::base().join("templates")
 }
 
 /// The directory with a file for each name, which holds the template's ID.
 fn names_directory() -> PathBuf {
-    Path::new(list::DIRECTORY).join("template-names")
+    list::base().join("template-names")
 }
 
 fn is_name(text: &str) -> bool {

@@ -69,7 +69,7 @@ pub(super) enum Relation {
 
 impl Local {
     /// Reads the records of the cluster that the settings name. A record knows better than a default or an edited file.
-    pub(super) fn find(settings: &Settings) -> Local {
+    pub fn find(settings: &Settings) -> Local {
         let ClusterPaths { data_dir, run_dir, kubeconfig } = settings.paths();
         let mut local = Local {
             name: settings.value("name").map(str::to_owned),

@@ -44,7 +44,9 @@ enum State {
 
 impl Row {
     fn of_test_cluster(plan: Plan) -> Row {
-        let running = plan.running_nodes();
+        // The namespaces of an ordinary user's machines are pinned where only that user's session sees them.
+        let has_process = |number: &u8| host::run_dir::server(&plan.run_of(*number)).is_some();
+        let running = plan.running_nodes().max(plan.numbers().filter(has_process).count());
         Row {
             state: match running {
                 _ if plan.is_lost() => State::Lost,
@@ -111,7 +113,11 @@ impl Row {
 }
 
 pub fn run(Command::List(output): &Command) -> Result<()> {
-    let mut rows: Vec<Row> = local_cluster::list::all()?.into_iter().map(Row::of_test_cluster).collect();
+    let mut plans = local_cluster::list::of_system()?;
+    if local_cluster::rootless::is_rootless() {
+        plans.extend(local_cluster::list::all()?);
+    }
+    let mut rows: Vec<Row> = plans.into_iter().map(Row::of_test_cluster).collect();
 
     let neighbours = mounts::entries(Path::new(DATA_DIR).parent().unwrap_or(Path::new("/")))?;
     let names = neighbours.iter().filter_map(|path| path.to_str()?.strip_prefix(DATA_DIR)?.strip_prefix('-'));

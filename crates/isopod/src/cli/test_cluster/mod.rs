@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
+use local_cluster::rootless::is_rootless;
 use local_cluster::template::Template;
 use local_cluster::{Plan, Start};
 use node::readiness::client_of;
@@ -19,7 +20,7 @@ use terminal::{note, print_line};
 use super::installation::{Installation, Local};
 use super::new_settings::refuse_new_settings;
 use super::server::preflight;
-use super::{node_check, up};
+use super::{Command, node_check, up};
 use crate::settings::saved::{keep_flags, keep_flags_quietly, lasting};
 use crate::settings::{Flags, Reader, ServerFlags, Settings, configuration, secret_flags};
 
@@ -42,6 +43,44 @@ pub struct UpOptions {
     pub command: Vec<OsString>,
 }
 
+impl UpOptions {
+    pub fn make_test_cluster(&self) -> bool {
+        self.from.is_some() || !self.command.is_empty()
+    }
+}
+
+/// Whether an ordinary user's command must be root in that user's namespace. The other commands work with the API, or
+/// with files that the user owns, and may run programs such as Podman that must not take themselves for root.
+pub fn needs_session(command: &Command, settings: &Settings) -> bool {
+    if nix::unistd::geteuid().is_root() {
+        return false;
+    }
+
+    let plan = || Local::find(settings).plan;
+    match command {
+        // The user's command runs outside, and the commands that start and remove its cluster enter by themselves.
+        Command::Up { options, .. } if !options.command.is_empty() => false,
+        Command::Up { .. } => plan().map_or(settings.asks_for_test_cluster(), |plan| plan.is_rootless),
+        Command::Template { .. } => true,
+        Command::Down { .. }
+        | Command::Node { .. }
+        | Command::Ctr(_)
+        | Command::Logs { export_to: Some(_), .. } => plan().is_some_and(|plan| plan.is_rootless),
+        _ => false,
+    }
+}
+
+/// Fails unless this process is of the kind of user whose cluster `plan` is.
+pub fn check_user(plan: &Plan) -> Result<()> {
+    match (plan.is_rootless, is_rootless()) {
+        (false, true) => bail!(host::privileges::NEEDS_ROOT),
+        (true, false) => {
+            bail!("this cluster was created without root. Run the command as its user, without sudo")
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Whether `up` is about a test cluster.
 pub fn is_meant(local: &Local, flags: &ServerFlags, options: &UpOptions) -> bool {
     let is_asked_for = flags.nodes.is_some() || flags.servers.is_some() || options.from.is_some();
@@ -56,7 +95,10 @@ pub async fn up(
     from: Option<&str>,
     start: Start<'_>,
 ) -> Result<()> {
-    preflight::check_privileges(flags)?;
+    local.plan.as_ref().map(check_user).transpose()?;
+    if !is_rootless() {
+        preflight::check_privileges(flags)?;
+    }
     up::check_policies_can_hold(flags)?;
     check_flags(flags, settings, &local)?;
     local_cluster::tied::remove_abandoned()?;
@@ -144,6 +186,12 @@ async fn start_and_save(
     let kept = lasting(&settings.given());
     keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &kept)?;
     up::warn(settings.lost_at_next_start(&kept));
+    if !plan.has_cgroups() {
+        note!(
+            "isopod: warning: the pods' limits do not hold, and their usage is not measured, because you have no cgroup \
+             for them. With systemd and cgroup v2, put systemd-run --user --scope before this command"
+        );
+    }
     for port in &plan.published {
         print_line!(
             "published   {}:{} leads to port {} of {}",
@@ -223,7 +271,7 @@ impl Existing {
         );
         let plan =
             local.plan.clone().with_context(|| format!("{installation} is no test cluster. {refusal}"))?;
-        ensure!(nix::unistd::geteuid().is_root(), host::privileges::NEEDS_ROOT);
+        check_user(&plan)?;
 
         let mut input = installation.settings().without_given_flags().input;
         for (flag, path) in [

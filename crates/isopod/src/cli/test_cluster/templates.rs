@@ -85,7 +85,6 @@ pub async fn run(
             "templates belong to the machine, not to a cluster: omit --{flag}"
         );
     }
-    ensure!(nix::unistd::geteuid().is_root(), host::privileges::NEEDS_ROOT);
 
     match command {
         Command::Create { template, consent } => create(&cluster()?, &template, consent).await,

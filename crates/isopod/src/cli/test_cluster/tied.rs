@@ -14,12 +14,11 @@ use tokio::signal::unix::{self, SignalKind};
 use super::{UpOptions, logs};
 use crate::cli::background::own_command;
 use crate::cli::caller;
-use crate::cli::installation::{Installation, Need, Scope, is_under_sudo};
+use crate::cli::installation::{Installation, is_under_sudo};
 use crate::settings::{ClusterPaths, Origin, Reader, Settings, secret_flags};
 
 /// Returns the status with which this process should exit.
 pub async fn run(settings: &Settings, options: &UpOptions) -> Result<i32> {
-    ensure!(unistd::geteuid().is_root(), host::privileges::NEEDS_ROOT);
     options.export_logs.as_deref().map(logs::check_target).transpose()?;
     let mut signals = Signals::catch()?;
     tied::remove_abandoned()?;
@@ -35,7 +34,7 @@ pub async fn run(settings: &Settings, options: &UpOptions) -> Result<i32> {
     let name = local.name.clone().unwrap_or_default();
     let tie = Tie::new(&tied::Cluster { name, data_dir: local.data_dir, run_dir: local.run_dir })?;
     let status = start_and_run(&settings, options, &mut signals).await;
-    let exported = export_logs(&settings, options).await;
+    let exported = export_logs(&settings, options);
     let removed = tie.end();
 
     // The command's own failure says more than one that follows from it.
@@ -54,7 +53,7 @@ fn with_own_place(settings: &Settings, options: &UpOptions) -> Settings {
     let random = || vec![format!("test-{}", pki::random_text(6))];
     let name = input.command_line.entry("name".into()).or_insert_with(random).concat();
 
-    let ClusterPaths { data_dir, run_dir, kubeconfig } = ClusterPaths::system(Some(&name));
+    let ClusterPaths { data_dir, run_dir, kubeconfig } = usual_paths(settings, &name);
     for (flag, path) in [("data-dir", data_dir), ("run-dir", run_dir), ("write-kubeconfig", kubeconfig)] {
         if !matches!(settings.origin(flag), Some(Origin::CommandLine)) {
             input.command_line.insert(flag.into(), vec![path.display().to_string()]);
@@ -64,6 +63,14 @@ fn with_own_place(settings: &Settings, options: &UpOptions) -> Settings {
         input.command_line.insert("nodes".into(), vec!["1".into()]);
     }
     Settings::load(input, Reader::Server)
+}
+
+/// The directories and the kubeconfig that follow from a cluster's name.
+fn usual_paths(settings: &Settings, name: &str) -> ClusterPaths {
+    match &settings.input.home {
+        Some(home) => ClusterPaths::personal(home, Some(name)),
+        None => ClusterPaths::system(Some(name)),
+    }
 }
 
 async fn start_and_run(settings: &Settings, options: &UpOptions, signals: &mut Signals) -> Result<i32> {
@@ -99,7 +106,7 @@ fn describe_cluster(command: &mut Command, settings: &Settings, plan: &Plan) {
     let name = settings.value("name").unwrap_or_default();
     command.env("KUBECONFIG", &paths.kubeconfig).env("ISOPOD_NAME", name);
 
-    let usual = ClusterPaths::system(Some(name));
+    let usual = usual_paths(settings, name);
     for (variable, path, usual) in [
         ("ISOPOD_DATA_DIR", paths.data_dir, usual.data_dir),
         ("ISOPOD_RUN_DIR", paths.run_dir, usual.run_dir),
@@ -111,7 +118,9 @@ fn describe_cluster(command: &mut Command, settings: &Settings, plan: &Plan) {
         };
     }
 
-    command.env("NODE_ADDRESS", plan.node_address(1).to_string());
+    if !plan.is_rootless {
+        command.env("NODE_ADDRESS", plan.node_address(1).to_string());
+    }
     for port in &plan.published {
         command.env(format!("PUBLISHED_PORT_{}", port.node), port.host.to_string());
     }
@@ -146,14 +155,20 @@ fn run_as_caller(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-async fn export_logs(settings: &Settings, options: &UpOptions) -> Result<()> {
+fn export_logs(settings: &Settings, options: &UpOptions) -> Result<()> {
     let Some(directory) = &options.export_logs else { return Ok(()) };
-    let installation =
-        Installation::resolve(settings.clone(), Need { scope: Scope::Machine, may_be_new: true })?;
-    if installation.local()?.plan.is_none() {
-        return Ok(());
-    }
-    logs::export(&installation, directory).await.context("export the logs")
+    let Some(plan) = Installation::to_start(settings)?.plan else { return Ok(()) };
+
+    let mut command = own_command("logs")?;
+    command
+        .arg("--data-dir")
+        .arg(plan.data_dir)
+        .arg("--run-dir")
+        .arg(plan.run_dir)
+        .arg("--export")
+        .arg(directory);
+    ensure!(command.status()?.success(), "the logs were not exported");
+    Ok(())
 }
 
 /// A status as a shell reports it.

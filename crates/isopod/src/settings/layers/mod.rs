@@ -79,6 +79,8 @@ pub struct Input {
     pub unit: Vec<Setting>,
     /// The home directory of a user who may not write to the system's directories.
     pub home: Option<PathBuf>,
+    /// Whether the command is going to start a test cluster, although no flag of a server says so.
+    pub starts_test_cluster: bool,
     /// The flags of the server that has started this command.
     pub running: Option<Flags>,
     /// The flags of the last run, which replace a configuration that has failed to start.
@@ -93,7 +95,7 @@ impl Input {
         let catalogue = Catalogue::new();
         let variables = catalogue.flags_of_variables(|name| std::env::var_os(name))?;
         let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-        let may_write = nix::unistd::geteuid().is_root()
+        let may_write = !local_cluster::rootless::is_rootless()
             || nix::unistd::access(super::DATA_DIR, nix::unistd::AccessFlags::W_OK).is_ok();
         let running =
             std::env::var(secret_flags::OF_RUNNING_SERVER).ok().map(|text| serde_json::from_str(&text));
@@ -103,6 +105,7 @@ impl Input {
             command_line,
             variables,
             unit: Vec::new(),
+            starts_test_cluster: false,
             fallback: None,
             misspelt_variables: names.filter_map(|name| mistakes::of_variable(&catalogue, &name)).collect(),
             home: std::env::home_dir().filter(|_| !may_write),
@@ -346,13 +349,21 @@ impl Settings {
         Some(host::run_dir::Record::read(&self.paths().run_dir).ok()??.data_dir)
     }
 
-    /// Where an ordinary user has a control plane, or is about to start one.
+    /// Where an ordinary user has a control plane or a test cluster, or is about to start one.
     fn personal_paths(&self) -> Option<ClusterPaths> {
         let home = self.input.home.as_ref().filter(|_| self.origin("data-dir").is_none())?;
         let paths = ClusterPaths::personal(home, self.value("name"));
-        let starts_one =
-            self.reader == Reader::Server && self.value("disable-agent").is_some_and(|on| on != "false");
-        (starts_one || membership::life::has_cluster(&paths.data_dir)).then_some(paths)
+        let is_without_root =
+            self.value("disable-agent").is_some_and(|on| on != "false") || self.asks_for_test_cluster();
+        let has_one = membership::life::has_cluster(&paths.data_dir)
+            || paths.data_dir.join("nodes.json").exists()
+            || local_cluster::list::with_data_dir(&paths.data_dir).is_ok_and(|plan| plan.is_some());
+        (has_one || (self.reader == Reader::Server && is_without_root)).then_some(paths)
+    }
+
+    /// Whether the caller asks for a test cluster. The machine's configuration is about root's.
+    pub fn asks_for_test_cluster(&self) -> bool {
+        self.input.starts_test_cluster || self.is_given("nodes") || self.is_given("servers")
     }
 
     /// Adds what earlier calls of `up` were given: their `--config`, unless another is named now, and their flags.

@@ -100,6 +100,11 @@ impl Cgroups {
         }
     }
 
+    /// Groups in no hierarchy, for a node that may not create any.
+    pub(crate) fn absent(memory_capacity: i64) -> Cgroups {
+        Cgroups { v2: false, hierarchies: Vec::new(), ..Cgroups::detect(false, "", memory_capacity) }
+    }
+
     /// Groups that are plain directories below `hierarchy`, whose name is that of a version 1 controller.
     #[cfg(test)]
     pub(crate) fn simulated(hierarchy: PathBuf) -> Cgroups {

@@ -65,6 +65,8 @@ pub struct Containerd {
     pub registry_dir: PathBuf,
     /// True for the cgroup driver `systemd`, false for `cgroupfs`.
     pub systemd_cgroup: bool,
+    /// Whether pods get cgroups. Without them, no limit holds and no usage is measured.
+    pub has_cgroups: bool,
     /// Whether containerd gives pods' processes and files SELinux labels.
     pub selinux: bool,
     pub shim: Shim,

@@ -47,6 +47,12 @@ impl Directory {
 }
 
 impl Cgroup {
+    /// Whether the process `pid` has stayed in the cgroups of this one.
+    pub fn is_shared_with(pid: i32) -> bool {
+        let memberships = |process: &str| files::read(Path::new(&format!("/proc/{process}/cgroup"))).ok();
+        memberships(&pid.to_string()).is_some_and(|theirs| Some(theirs) == memberships("self"))
+    }
+
     /// The cgroup of a running process.
     pub fn of_process(pid: i32) -> io::Result<Cgroup> {
         let memberships = files::read(Path::new(&format!("/proc/{pid}/cgroup")))?;

@@ -163,7 +163,9 @@ impl Container {
 
     /// Watches the first process until its exit is announced.
     fn supervise(self: &Rc<Self>, child: Rc<Child>) {
-        let watch = log::tolerate(self.id(), self.watch_cgroup(child.pid));
+        // The usage and the OOM kills of a cgroup that the shim is in too are not the container's.
+        let watched = (!Cgroup::is_shared_with(child.pid)).then(|| self.watch_cgroup(child.pid));
+        let watch = watched.and_then(|watch| log::tolerate(self.id(), watch));
         let container = self.clone();
         executor::spawn(async move {
             if let Some(watch) = watch {

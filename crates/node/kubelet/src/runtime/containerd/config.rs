@@ -454,7 +454,7 @@ impl Containerd {
         for (runtime, program) in &self.additions.runtimes {
             runtimes[runtime.handler] = runtime.settings(program, self.systemd_cgroup);
         }
-        json!({
+        let mut settings = json!({
             "restrict_oom_score_adj": !has_sys_resource(),
             "enable_unprivileged_ports": true,
             "enable_unprivileged_icmp": true,
@@ -471,7 +471,11 @@ impl Containerd {
                 "use_internal_loopback": true,
             },
             "containerd": {"default_runtime_name": self.additions.default_handler(), "runtimes": runtimes},
-        })
+        });
+        if !self.has_cgroups {
+            settings["disable_cgroup"] = true.into();
+        }
+        settings
     }
 }
 

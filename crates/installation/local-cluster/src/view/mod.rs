@@ -3,6 +3,8 @@
 //! An overlay shows one file system only, so a machine's root has one for each of the host's mounts. All of them write
 //! to one tree, at the paths that the machine sees. That tree stays valid when the host's mounts change.
 
+mod outline;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CString, OsStr};
 use std::fs::{self, File};
@@ -17,6 +19,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use crate::mount::Mount;
+use crate::rootless::is_rootless;
 
 const NONE: Option<&str> = None;
 /// The source of the views in the mount table.
@@ -24,6 +27,8 @@ const SOURCE: &str = "isopod-view";
 
 /// The kernel's own files, which a machine has as the host does.
 const OF_KERNEL: [&str; 3] = ["/proc", "/sys", "/dev"];
+/// The directories in which a node creates its own. An ordinary user's view cannot take them over from root by itself.
+const WRITTEN_BY_NODES: [&str; 4] = ["/var/lib", "/var/log", "/var/tmp", "/var/cache"];
 /// The types of mounts that belong to containers, or whose server may not answer.
 const FOREIGN_TYPES: [&str; 10] =
     ["overlay", "nsfs", "autofs", "fuse", "nfs", "cifs", "smb", "ceph", "rpc_", "9p"];
@@ -69,12 +74,13 @@ fn overlay(writing: Option<&Layers>, lower: &[PathBuf], target: &Path) -> std::i
         std::io::Result::Ok(name)
     };
 
-    // Without redirects, a directory of a lower layer could not be renamed. An index would tie the changes to this host.
+    // Without redirects, which need root, a directory of a lower layer cannot be renamed. An index would tie the changes
+    // to this host.
     let lower = lower.iter().map(&mut name).collect::<Result<Vec<_>, _>>()?.join(":");
-    let mut options = format!("lowerdir={lower},index=off");
+    let features = if is_rootless() { "userxattr" } else { "redirect_dir=on,metacopy=off" };
+    let mut options = format!("lowerdir={lower},index=off,{features}");
     if let Some(Layers { upper, work, .. }) = writing {
-        options +=
-            &format!(",upperdir={},workdir={},redirect_dir=on,metacopy=off", name(upper)?, name(work)?);
+        options += &format!(",upperdir={},workdir={}", name(upper)?, name(work)?);
     }
     Ok(mount(Some(SOURCE), target, Some("overlay"), MsFlags::empty(), Some(options.as_str()))?)
 }
@@ -83,18 +89,29 @@ fn overlay(writing: Option<&Layers>, lower: &[PathBuf], target: &Path) -> std::i
 /// scratch directory.
 pub fn enter_own_root(layers: &Layers, stage: &Path) -> Result<()> {
     let in_use = [std::env::current_exe()?, std::env::current_dir().unwrap_or_default()];
-    let shown = shown_mounts(&own_mount_table()?, &in_use);
+    let table = own_mount_table()?;
+    let mut shown = shown_mounts(&table, &in_use);
     let (root, run) = (stage.join("root"), stage.join("run"));
     fs::create_dir_all(&root)?;
     mount_memory(&run, "mode=755")?;
 
-    for (number, (point, kind)) in shown.iter().enumerate() {
-        let inside = point.strip_prefix("/")?;
-        let view = || show(layers, point, &root.join(inside), &run.join(format!(".host/{number}")), number);
-        if inside.as_os_str().is_empty() {
-            view().with_context(|| layers.unfit())?;
-        } else if point.exists() && (*kind == Kind::ReadOnly || !point.is_dir() || view().is_err()) {
-            Detached::of(&Mount::new(point, root.join(inside)).read_only())?.attach()?;
+    let mut bottom = PathBuf::from("/");
+    if is_rootless() {
+        bottom = run.join(".host/outline");
+        shown = outline::split(&table, &shown, &bottom)?;
+        WRITTEN_BY_NODES
+            .iter()
+            .map(Path::new)
+            .filter(|path| path.is_dir())
+            .try_for_each(|path| create_like_host(&layers.upper, path))?;
+    }
+    show(layers, Path::new("/"), &bottom, &root, &run.join(".host/0"), 0).with_context(|| layers.unfit())?;
+
+    for (number, (point, kind)) in shown.iter().enumerate().skip(1) {
+        let target = root.join(point.strip_prefix("/")?);
+        let view = || show(layers, point, point, &target, &run.join(format!(".host/{number}")), number);
+        if point.exists() && (*kind == Kind::ReadOnly || !point.is_dir() || view().is_err()) {
+            Detached::of(&Mount::new(point, &target).read_only())?.attach()?;
         }
     }
 
@@ -110,8 +127,16 @@ pub fn enter_own_root(layers: &Layers, stage: &Path) -> Result<()> {
     mount_memory(Path::new("/dev/shm"), "mode=1777")
 }
 
-/// Mounts a view of the host's mount at `point` on `target`. `spare` is a directory in memory, and `number` is unique.
-fn show(layers: &Layers, point: &Path, target: &Path, spare: &Path, number: usize) -> Result<()> {
+/// Mounts the machine's directory `point` on `target`, with the host's files from `bottom`. `spare` is a directory in
+/// memory, and `number` is unique.
+fn show(
+    layers: &Layers,
+    point: &Path,
+    bottom: &Path,
+    target: &Path,
+    spare: &Path,
+    number: usize,
+) -> Result<()> {
     let inside = point.strip_prefix("/")?;
     let own = Layers {
         upper: layers.upper.join(inside),
@@ -123,14 +148,14 @@ fn show(layers: &Layers, point: &Path, target: &Path, spare: &Path, number: usiz
     fs::create_dir_all(target)?;
 
     let above = |bottom: &Path| [&own.saved[..], &[bottom.to_owned()]].concat();
-    match overlay(Some(&own), &above(point), target) {
+    match overlay(Some(&own), &above(bottom), target) {
         // The kernel refuses a layer that lies within another, as a template lies within the host's files. It does not
         // see that through a further overlay.
         Err(error) if error.raw_os_error() == Some(libc::ELOOP) => {
             let (host, empty) = (spare.join("files"), spare.join("empty"));
             fs::create_dir_all(&host)?;
             fs::create_dir_all(&empty)?;
-            overlay(None, &[point.to_owned(), empty], &host)?;
+            overlay(None, &[bottom.to_owned(), empty], &host)?;
             Ok(overlay(Some(&own), &above(&host), target)?)
         }
         outcome => Ok(outcome?),
@@ -149,11 +174,13 @@ pub fn create_like_host(upper: &Path, path: &Path) -> Result<()> {
 
     let original = path.metadata()?;
     fs::create_dir(&own).with_context(|| format!("create {}", own.display()))?;
-    std::os::unix::fs::chown(&own, Some(original.uid()), Some(original.gid()))?;
+    if !is_rootless() {
+        std::os::unix::fs::chown(&own, Some(original.uid()), Some(original.gid()))?;
+    }
     Ok(fs::set_permissions(&own, original.permissions())?)
 }
 
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Kind {
     Writable,
     ReadOnly,
@@ -164,7 +191,7 @@ fn shown_mounts(table: &MountTable, in_use: &[PathBuf]) -> BTreeMap<PathBuf, Kin
     let mut shown = BTreeMap::from([(PathBuf::from("/"), Kind::Writable)]);
     for mount in table.mounts() {
         let point = &mount.point;
-        if OF_KERNEL.iter().chain(&["/run"]).any(|own| point.starts_with(own)) {
+        if is_not_viewed(point) {
             continue;
         }
 
@@ -176,6 +203,10 @@ fn shown_mounts(table: &MountTable, in_use: &[PathBuf]) -> BTreeMap<PathBuf, Kin
         }
     }
     shown
+}
+
+fn is_not_viewed(path: &Path) -> bool {
+    OF_KERNEL.iter().chain(&["/run"]).any(|own| path.starts_with(own))
 }
 
 fn own_mount_table() -> Result<MountTable> {
@@ -273,7 +304,17 @@ impl Detached {
 
             mount(NONE, target, NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
             if self.wanted.is_read_only {
-                mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY, NONE)?;
+                // These flags have the same values in both calls. An ordinary user may not drop them.
+                let kept = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+                let kept =
+                    kept & MsFlags::from_bits_truncate(nix::sys::statvfs::statvfs(target)?.flags().bits());
+                mount(
+                    NONE,
+                    target,
+                    NONE,
+                    MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY | kept,
+                    NONE,
+                )?;
             }
             anyhow::Ok(())
         };
