@@ -19,6 +19,15 @@ pub fn alive(pid: i32) -> bool {
     }
 }
 
+/// The parent of a process, its parent, and so on.
+pub fn ancestors(pid: i32) -> impl Iterator<Item = i32> {
+    let parent = |pid: &i32| {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok().filter(|parent| *parent > 0)
+    };
+    std::iter::successors(Some(pid), parent).skip(1)
+}
+
 /// Terminates a process gracefully, and kills it after a timeout. `is_it` guards against PID reuse.
 pub async fn end(pid: i32, within: Duration, is_it: impl Fn() -> bool) -> Result<()> {
     let target = Pid::from_raw(pid);

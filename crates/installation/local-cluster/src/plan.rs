@@ -12,6 +12,7 @@ use ip_family::IpFamily;
 use mounts::is_same_file;
 use serde::{Deserialize, Serialize};
 
+use crate::mount::Mount;
 use crate::publish::Port;
 
 /// The name of the file with the [`Plan`], in the cluster's data directory and in its run directory.
@@ -71,7 +72,10 @@ pub struct Plan {
     pub registry_port: Option<u16>,
     /// The ports that the registry had before, or in the template. The names of images still have them.
     #[serde(default)]
-    pub(crate) former_registry_ports: Vec<u16>,
+    pub former_registry_ports: Vec<u16>,
+    /// What the nodes have of the host's own files.
+    #[serde(default)]
+    pub mounts: Vec<Mount>,
     /// The data directory in which the plan was written, if it was read from a copy that has not started yet.
     #[serde(skip)]
     pub(crate) copied_from: Option<PathBuf>,
@@ -262,6 +266,11 @@ impl Plan {
             None => address == Some(self.server_address()),
         };
         is_same && self.copied_from.is_none()
+    }
+
+    /// Whether what a node writes to `path` reaches the host.
+    pub fn shares(&self, path: &Path) -> bool {
+        !self.has_own_files || self.mounts.iter().any(|mount| resolved(path).starts_with(&mount.node))
     }
 
     /// The ports of the host that lead to the cluster.

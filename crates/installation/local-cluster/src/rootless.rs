@@ -8,7 +8,7 @@ use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use host::{process, run_dir};
@@ -50,6 +50,12 @@ fn open_lock(name: &str) -> Result<File> {
 /// # Safety
 /// No other thread may run.
 pub unsafe fn enter() -> Result<()> {
+    if delegated_cgroup().is_none()
+        && let Err(error) = ask_for_cgroup()
+    {
+        tracing::debug!("the user's systemd gave this command no cgroup: {error:#}");
+    }
+
     let in_use = open_lock(IN_USE)?;
     in_use.lock_shared()?;
     let entering = open_lock(ENTERING)?;
@@ -66,6 +72,26 @@ pub unsafe fn enter() -> Result<()> {
     unsafe {
         std::env::set_var(INSIDE, "1");
         std::env::remove_var("SUDO_UID");
+    }
+    Ok(())
+}
+
+/// Has the user's systemd move this process into a scope of its own, because the cgroup of a login belongs to root.
+fn ask_for_cgroup() -> Result<()> {
+    let membership = || std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let pid = std::process::id().to_string();
+    let scope = format!("isopod-{}.scope", pki::random_text(8));
+
+    let mut call = Command::new("busctl");
+    call.args(["--user", "call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1"]);
+    call.args(["org.freedesktop.systemd1.Manager", "StartTransientUnit", "ssa(sv)a(sa(sv))"]);
+    run(call.args([&scope, "fail", "1", "PIDs", "au", "1", &pid, "0"]))?;
+
+    // The call only queues a job.
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while !membership().contains(&scope) {
+        ensure!(Instant::now() < deadline, "{scope} has not started");
+        std::thread::sleep(Duration::from_millis(10));
     }
     Ok(())
 }

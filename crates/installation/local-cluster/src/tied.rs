@@ -12,10 +12,11 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
 use host::process;
+use nix::unistd::{Pid, getsid};
 use serde::{Deserialize, Serialize};
 
 use crate::list;
-use crate::programs::run;
+use crate::programs::{process_ids, run};
 
 /// The cluster that a tie names.
 #[derive(Serialize, Deserialize)]
@@ -24,6 +25,8 @@ pub struct Cluster {
     pub name: String,
     pub data_dir: PathBuf,
     pub run_dir: PathBuf,
+    /// The process that holds the tie.
+    pub holder: i32,
 }
 
 /// A tie that this process holds.
@@ -69,6 +72,42 @@ impl Tie {
     }
 }
 
+/// The clusters whose commands run, as far as this user may know.
+fn held() -> Vec<Cluster> {
+    let read = |path: PathBuf| {
+        let tie = File::open(path).ok()?;
+        tie.try_lock_shared().err().and_then(|_| serde_json::from_reader(&tie).ok())
+    };
+    mounts::entries(&directory()).unwrap_or_default().into_iter().filter_map(read).collect()
+}
+
+/// The cluster of the command that has started this process, directly or not.
+pub fn enclosing() -> Option<Cluster> {
+    let mut clusters = held();
+    let of_holder = |pid| clusters.iter().position(|cluster| cluster.holder == pid);
+    let nearest = process::ancestors(std::process::id() as i32).find_map(of_holder)?;
+    Some(clusters.swap_remove(nearest))
+}
+
+/// The name of a command's fork whose template had its registry at `port`.
+pub(crate) fn heir_of_registry(port: u16) -> Option<String> {
+    let is_heir = |cluster: &Cluster| {
+        let plan = list::with_data_dir(&cluster.data_dir).ok().flatten();
+        plan.is_some_and(|plan| plan.former_registry_ports.contains(&port))
+    };
+    held().into_iter().find(is_heir).map(|cluster| cluster.name)
+}
+
+/// The process `pid` and its descendants, but not those that have detached themselves.
+pub fn process_tree(pid: i32) -> Vec<Pid> {
+    let is_attached = |other: &i32| getsid(Some(Pid::from_raw(*other))) == getsid(None);
+    let is_below = |other: &i32| process::ancestors(*other).any(|ancestor| ancestor == pid);
+    std::iter::once(pid)
+        .chain(process_ids().filter(is_attached).filter(is_below))
+        .map(Pid::from_raw)
+        .collect()
+}
+
 /// Waits until the holder of the tie at `path` is gone, and removes its cluster.
 pub fn await_end(path: &Path) -> Result<()> {
     let tie = File::open(path)?;
@@ -102,7 +141,7 @@ fn remove(path: &Path) -> Result<()> {
 
     // A tie is empty only if its process has ended before it could start a cluster.
     if !text.is_empty() {
-        let Cluster { name, data_dir, run_dir } = serde_json::from_str(&text)?;
+        let Cluster { name, data_dir, run_dir, .. } = serde_json::from_str(&text)?;
         let mut down = Command::new(std::env::current_exe()?);
         down.args(["down", "--purge", "--force", "--yes", "--name", &name]);
         down.arg("--data-dir").arg(&data_dir).arg("--run-dir").arg(&run_dir);

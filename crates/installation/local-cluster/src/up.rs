@@ -81,6 +81,7 @@ pub async fn up(config: &Config, stored: Option<Plan>, start: Start<'_>) -> Resu
     let numbers: Vec<u8> =
         if let Start::Only(numbers) = start { numbers.to_vec() } else { plan.numbers().collect() };
     let mounts = wanted_mounts(config, &plan)?;
+    plan.mounts = mounts.clone();
     let files_of = |plan: &Plan, number| Files::new(plan, number, &mounts, config.node.has(Part::Flannel));
     for &number in numbers.iter().filter(|number| plan.machine(**number).is_some()) {
         files_of(&plan, number)?.missing_mounts()?;
@@ -248,7 +249,7 @@ fn check_rootless(config: &Config, plan: &Plan) -> Result<()> {
     ensure!(plan.has_own_files, "without root, the nodes cannot mount the host's /");
     ensure!(
         plan.running_nodes() == 0 || !plan.has_cgroups() || parent_cgroup(config) != NO_CGROUPS,
-        "this cluster's pods have cgroups, which this shell cannot use. Put systemd-run --user --scope before the command"
+        "this cluster's pods have cgroups, which this shell cannot use. Run the command in a login session"
     );
     Ok(())
 }

@@ -148,8 +148,10 @@ pub fn node(settings: &Config, problems: &mut Vec<String>) {
         Some(Err(error)) => problems.push(format!("nft does not run: {error}")),
     }
 
-    let cgroups = Path::new("/sys/fs/cgroup");
-    problems.extend(missing_controllers(cgroups).or_else(|| occupied_cgroup(cgroups)));
+    if settings.cgroup_root != host::privileges::NO_CGROUPS {
+        let cgroups = Path::new("/sys/fs/cgroup");
+        problems.extend(missing_controllers(cgroups).or_else(|| occupied_cgroup(cgroups)));
+    }
 }
 
 /// What a program says of its version.

@@ -69,6 +69,19 @@ impl compose::Machine for Cluster {
             .try_for_each(|file| recovery::projects::declare_project_file(&machine.data_dir, namespace, file))
     }
 
+    fn command_to_share(&self, node: &str, paths: &[&str]) -> Option<String> {
+        let installation = self.0.as_ref().ok()?;
+        installation.machine_of(node)?;
+        let local = installation.local().ok()?;
+        let plan = local.plan.as_ref()?;
+
+        let missing: Vec<&str> = paths.iter().copied().filter(|path| !plan.shares(path.as_ref())).collect();
+        let present = plan.mounts.iter().map(ToString::to_string);
+        let all: Vec<String> = present.chain(missing.iter().map(ToString::to_string)).collect();
+        (!missing.is_empty())
+            .then(|| format!("{} {}", local.command("up"), terminal::CommandLine::flags("--mount", &all)))
+    }
+
     async fn update_config(&self) -> Result<update::Config> {
         super::update::config(self.0.as_ref().map_err(Outage::clone)?).await
     }

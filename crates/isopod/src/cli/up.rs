@@ -356,6 +356,13 @@ pub async fn conclude(flags: &ServerFlags, settings: &Settings, not_running: Opt
     status::print_problems(&local.own_kubeconfig()).await;
     warn(kubectl_version::warning(&flags.write_kubeconfig).await);
 
+    // The command that the cluster is tied to gets its kubeconfig.
+    if not_running.is_none()
+        && local_cluster::tied::enclosing().is_some_and(|tied| tied.data_dir == local.data_dir)
+    {
+        return Ok(());
+    }
+
     print_line!("");
     print_next_steps(flags, &local);
     match not_running {

@@ -29,7 +29,7 @@ const COUNTERPARTS: &[(&[&str], &str)] = &[
     (&["debug", "v"], "use --log-level debug"),
     (&["embedded-registry"], "Isopod has no registry of its own; copy images with isopod images import"),
     (&["egress-selector-mode"], "leave it out; servers reach kubelets through their agents' tunnels"),
-    (&["rootless"], "Isopod's nodes need root"),
+    (&["rootless"], "only a test cluster, from isopod up --nodes, runs without root"),
     (
         &[
             "alsologtostderr",

@@ -231,6 +231,7 @@ const WITHOUT_SERVER: &[Scenario] = &[
         "outside_programs_guide_leads_from_kind_to_a_fork_for_each_job",
         test_clusters::guide::leads_from_kind_to_a_fork_for_each_job,
     ),
+    ("outside_programs_test_clusters_run_and_fork_without_root", test_clusters::rootless::run_and_fork),
     ("every_command_has_a_row", every_command::has_a_row),
     ("every_command_acts_on_the_default_cluster", |cluster| every_command::acts_on(cluster, Kind::Default)),
     ("every_command_acts_on_a_named_cluster", |cluster| every_command::acts_on(cluster, Kind::Named)),

@@ -25,6 +25,9 @@ pub trait Machine {
     /// Lets backups save these files of a project from a node on this machine. It takes root.
     fn declare_files(&self, node: &str, namespace: &str, files: &[String]) -> Result<()>;
 
+    /// The command that lets a node write to these paths of this machine, if it now writes to copies of its own.
+    fn command_to_share(&self, node: &str, paths: &[&str]) -> Option<String>;
+
     /// How an update reaches the cluster, to save the data before a new image starts.
     fn update_config(&self) -> impl Future<Output = Result<update::Config>>;
 

@@ -29,6 +29,20 @@ impl Access {
             || Some(caller) == *user
             || file.is_some_and(|file| file.uid() == caller || file.mode() & 0o004 != 0)
     }
+
+    /// Why this listener at `port` takes no push now.
+    ///
+    /// On a fork's nodes, the port of its template's registry leads to the fork's own. A job that pushed to that port on
+    /// the host would change another cluster, and test its old image. Docker pushes from its daemon, so the caller does
+    /// not tell which cluster is meant.
+    pub fn refusal_of_pushes(&self, port: u16) -> Option<String> {
+        let Access::Administrators { .. } = self else { return None };
+        let fork = crate::tied::heir_of_registry(port)?;
+        Some(format!(
+            "localhost:{port} takes no push while the fork {fork} runs, in which that name means another registry. In \
+             the fork's command, push to $LOCAL_REGISTRY; its pods then get the image under both names"
+        ))
+    }
 }
 
 /// The user whose socket in a table of proc_net(5) is connected from `from` to `to`, which are IPv4 addresses.

@@ -100,6 +100,14 @@ fn final_digest(request: &Request<Incoming>) -> Result<Option<Digest>, Refusal> 
     query.find(|(key, _)| key == "digest").map(|(_, text)| parse_digest(&text)).transpose()
 }
 
+/// The other end of a connection.
+struct Caller {
+    is_admitted: bool,
+    access: Access,
+    /// The port to which it has connected.
+    port: u16,
+}
+
 pub struct Registry {
     store: Arc<Store>,
 }
@@ -123,20 +131,27 @@ impl Registry {
             };
 
             let _ = stream.set_nodelay(true);
-            let is_admitted = stream.local_addr().is_ok_and(|own| access.admits(peer, own));
+            let Ok(own) = stream.local_addr() else { continue };
+            let caller = Arc::new(Caller {
+                is_admitted: access.admits(peer, own),
+                access: access.clone(),
+                port: own.port(),
+            });
             let registry = self.clone();
             connections.spawn(transport::http1::serve(stream, transport::http1::options(), move |request| {
-                let registry = registry.clone();
-                async move { registry.answer(request, is_admitted).await.unwrap_or_else(Refusal::into_response) }
+                let (registry, caller) = (registry.clone(), caller.clone());
+                async move { registry.answer(request, &caller).await.unwrap_or_else(Refusal::into_response) }
             }));
             while connections.try_join_next().is_some() {}
         }
     }
 
-    async fn answer(&self, request: Request<Incoming>, is_admitted: bool) -> Answer {
+    async fn answer(&self, request: Request<Incoming>, caller: &Caller) -> Answer {
         // A web page can make a browser connect to the loopback, but only under the page's own name.
         let host = header(&request, HOST).split(':').next().unwrap_or_default();
-        if !is_admitted || !(host == "127.0.0.1" || host == "localhost" || host.ends_with(".localhost")) {
+        if !caller.is_admitted
+            || !(host == "127.0.0.1" || host == "localhost" || host.ends_with(".localhost"))
+        {
             let why = "only root, the user who started the cluster and the owner of its kubeconfig may use this \
                        registry, at localhost";
             return Err(Refusal::new(StatusCode::FORBIDDEN, "DENIED", why));
@@ -144,6 +159,10 @@ impl Registry {
 
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let is_read = method == Method::GET || method == Method::HEAD;
+        if !is_read && let Some(why) = caller.access.refusal_of_pushes(caller.port) {
+            return Err(Refusal::new(StatusCode::FORBIDDEN, "DENIED", why));
+        }
+
         match &path.split('/').collect::<Vec<_>>()[..] {
             ["", "v2"] | ["", "v2", ""] if is_read => json_answer(&json!({})),
             ["", "v2", name @ .., "tags", "list"] if is_read => self.list_tags(&name.join("/")),

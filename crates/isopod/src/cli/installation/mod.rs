@@ -183,6 +183,7 @@ impl Installation {
         let Err(error) = probe::get(&client, "/api").await else { return Ok(client) };
         let on_this_machine =
             if self.is_local() { self.local.outage_among_peers(&config).await } else { None };
+        let on_this_machine = on_this_machine.or_else(|| probe::stopped_test_cluster(&config));
         Err(on_this_machine.unwrap_or_else(|| probe::explain(&error, &config).with([choice.source()])))
     }
 

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use local_cluster::list;
 use rustls::CertificateError;
+use terminal::command;
 
 use super::{GET_KUBECONFIG, Outage};
 
@@ -25,6 +27,22 @@ pub async fn get(client: &kube::Client, path: &str) -> kube::Result<()> {
 fn is_loopback(config: &kube::Config) -> bool {
     let host = config.cluster_url.host().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+}
+
+/// The outage if `config` leads to one of this machine's test clusters, none of whose nodes is on.
+pub fn stopped_test_cluster(config: &kube::Config) -> Option<Outage> {
+    let url = config.cluster_url.to_string();
+    let mut plans = [list::all(), list::of_system()].into_iter().flatten().flatten();
+    let plan = plans.find(|plan| plan.serves(&url) && plan.running_nodes() == 0)?;
+
+    let sudo = if plan.is_rootless { "" } else { "sudo " };
+    let up = match &plan.name {
+        Some(name) => command!("isopod up --name", name),
+        None => {
+            command!("isopod up --data-dir", plan.data_dir.display(), "--run-dir", plan.run_dir.display())
+        }
+    };
+    Some(Outage::new("connection-refused", "The test cluster is stopped.", format!("Start it: {sudo}{up}")))
 }
 
 pub fn explain(error: &kube::Error, config: &kube::Config) -> Outage {

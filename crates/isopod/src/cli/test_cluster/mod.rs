@@ -32,7 +32,7 @@ pub struct UpOptions {
     /// Start the test cluster as a fork of this template, or of a file from isopod template export
     #[arg(long, value_name = "TEMPLATE")]
     pub from: Option<String>,
-    /// With a command: copy the logs of the nodes and pods into this directory before the cluster is removed
+    /// With a command: export the logs of the nodes and pods to DIRECTORY/CLUSTER-NAME at the end
     #[arg(long, value_name = "DIRECTORY", requires = "tied_command")]
     pub export_logs: Option<PathBuf>,
     /// Start the server on a node of a test cluster, whose own isopod up checks the pods and prints the outcome
@@ -99,7 +99,12 @@ pub async fn up(
     if !is_rootless() {
         preflight::check_privileges(flags)?;
     }
-    up::check_policies_can_hold(flags)?;
+    up::check_policies_can_hold(flags).map_err(|error| match is_rootless() {
+        true => {
+            anyhow::anyhow!("{error:#}\nOnly root can load modules: sudo modprobe -a overlay br_netfilter")
+        }
+        false => error,
+    })?;
     check_flags(flags, settings, &local)?;
     local_cluster::tied::remove_abandoned()?;
     if local.first().process().is_some() && matches!(start, Start::All) {
@@ -154,6 +159,10 @@ fn fork(local: Local, flags: &ServerFlags, settings: &Settings, template: &Templ
     let data_dir = local.data_dir.display();
     match &local.plan {
         Some(plan) if plan.template.as_ref() == Some(&description.id) && !plan.is_lost() => {
+            note!(
+                "isopod: warning: this fork exists already, and keeps its changes. For a new one, first run: {}",
+                local.command("down --purge")
+            );
             return Ok(plan.clone());
         }
         Some(plan) if plan.is_lost() && plan.running_nodes() == 0 => {}
@@ -189,7 +198,7 @@ async fn start_and_save(
     if !plan.has_cgroups() {
         note!(
             "isopod: warning: the pods' limits do not hold, and their usage is not measured, because you have no cgroup \
-             for them. With systemd and cgroup v2, put systemd-run --user --scope before this command"
+             for them. That takes cgroup v2 and your own systemd (systemctl --user), or sudo"
         );
     }
     for port in &plan.published {
@@ -203,6 +212,9 @@ async fn start_and_save(
     }
     if let Some(port) = plan.registry_port {
         print_line!("registry    localhost:{port}");
+        for former in &plan.former_registry_ports {
+            print_line!("            push there what the pods know as localhost:{former}/…");
+        }
     }
     Ok(plan)
 }

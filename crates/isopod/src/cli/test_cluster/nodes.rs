@@ -66,8 +66,15 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
         }
         Command::Start(nodes) => drop(cluster.start(Start::Only(&nodes.numbers(plan)?)).await?),
         Command::Exec { node, words } => {
-            let error =
-                local_cluster::command_on(plan, plan.number_of(node)?, &words[0])?.args(&words[1..]).exec();
+            let number = plan.number_of(node)?;
+            let mut command = local_cluster::command_on(plan, number, &words[0])?;
+            // With these, isopod, crictl and ctr act on the node.
+            let (_, runtime) = &super::runtimes(plan)[usize::from(number) - 1];
+            command.env("ISOPOD_DATA_DIR", plan.data_of(number)).env("ISOPOD_RUN_DIR", plan.run_of(number));
+            command.env("CONTAINER_RUNTIME_ENDPOINT", runtime).env("CONTAINERD_NAMESPACE", "k8s.io");
+            command.env("CONTAINERD_ADDRESS", runtime.trim_start_matches("unix://"));
+
+            let error = command.args(&words[1..]).exec();
             return Err(error).with_context(|| format!("run {} on {node}", words[0].display()));
         }
     }

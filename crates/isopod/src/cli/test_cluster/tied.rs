@@ -1,14 +1,15 @@
 //! `isopod up -- COMMAND`: a test cluster that lasts as long as one command.
 
-use std::ffi::CString;
+use std::ffi::{CString, OsStr};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::Path;
 use std::process::{Command, ExitStatus};
 
 use anyhow::{Context, Result, ensure};
 use local_cluster::Plan;
 use local_cluster::tied::{self, Tie};
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{self, Pid};
+use nix::unistd;
 use tokio::signal::unix::{self, SignalKind};
 
 use super::{UpOptions, logs};
@@ -19,7 +20,7 @@ use crate::settings::{ClusterPaths, Origin, Reader, Settings, secret_flags};
 
 /// Returns the status with which this process should exit.
 pub async fn run(settings: &Settings, options: &UpOptions) -> Result<i32> {
-    options.export_logs.as_deref().map(logs::check_target).transpose()?;
+    check_program(&options.command[0])?;
     let mut signals = Signals::catch()?;
     tied::remove_abandoned()?;
 
@@ -32,9 +33,13 @@ pub async fn run(settings: &Settings, options: &UpOptions) -> Result<i32> {
     );
 
     let name = local.name.clone().unwrap_or_default();
-    let tie = Tie::new(&tied::Cluster { name, data_dir: local.data_dir, run_dir: local.run_dir })?;
+    let log_dir = options.export_logs.as_ref().map(|directory| directory.join(&name));
+    log_dir.as_deref().map(logs::check_target).transpose()?;
+
+    let holder = unistd::getpid().as_raw();
+    let tie = Tie::new(&tied::Cluster { name, data_dir: local.data_dir, run_dir: local.run_dir, holder })?;
     let status = start_and_run(&settings, options, &mut signals).await;
-    let exported = export_logs(&settings, options);
+    let exported = log_dir.map_or(Ok(()), |directory| export_logs(&settings, &directory));
     let removed = tie.end();
 
     // The command's own failure says more than one that follows from it.
@@ -44,6 +49,18 @@ pub async fn run(settings: &Settings, options: &UpOptions) -> Result<i32> {
         outcome => outcome?,
     }
     Ok(status)
+}
+
+fn check_program(program: &OsStr) -> Result<()> {
+    let advice = match is_under_sudo() {
+        true => r#". sudo has a PATH of its own; to keep yours, write: sudo -E env "PATH=$PATH" isopod up …"#,
+        false => "",
+    };
+    let name = program.to_string_lossy();
+    let exists =
+        if name.contains('/') { Path::new(program).is_file() } else { search_path::find(&name).is_some() };
+    ensure!(exists, "the program {name} was not found{advice}");
+    Ok(())
 }
 
 /// The settings with a new name, and that name's directories and kubeconfig, unless the user has chosen others. Neither
@@ -112,7 +129,7 @@ fn describe_cluster(command: &mut Command, settings: &Settings, plan: &Plan) {
         ("ISOPOD_RUN_DIR", paths.run_dir, usual.run_dir),
         ("ISOPOD_WRITE_KUBECONFIG", paths.kubeconfig, usual.kubeconfig),
     ] {
-        match path == usual && !std::path::Path::new(crate::settings::CONFIG).exists() {
+        match path == usual && !Path::new(crate::settings::CONFIG).exists() {
             true => command.env_remove(variable),
             false => command.env(variable, path),
         };
@@ -155,9 +172,14 @@ fn run_as_caller(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-fn export_logs(settings: &Settings, options: &UpOptions) -> Result<()> {
-    let Some(directory) = &options.export_logs else { return Ok(()) };
+fn export_logs(settings: &Settings, directory: &Path) -> Result<()> {
     let Some(plan) = Installation::to_start(settings)?.plan else { return Ok(()) };
+
+    // The user must be able to delete what is in a new parent.
+    if let Some(parent) = directory.parent().filter(|parent| !parent.exists()) {
+        std::fs::create_dir_all(parent).with_context(|| format!("create {}", parent.display()))?;
+        caller::hand_over(parent)?;
+    }
 
     let mut command = own_command("logs")?;
     command
@@ -217,7 +239,10 @@ impl Signals {
             let is_from_terminal =
                 signal == Signal::SIGINT && unistd::tcgetpgrp(std::io::stdin()) == Ok(unistd::getpgrp());
             if let Some(id) = child.id().filter(|_| !is_from_terminal) {
-                let _ = kill(Pid::from_raw(id as i32), signal);
+                // A shell does not pass a signal on to the program that it waits for.
+                for process in tied::process_tree(id as i32) {
+                    let _ = kill(process, signal);
+                }
             }
         }
     }

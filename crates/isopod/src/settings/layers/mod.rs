@@ -93,7 +93,8 @@ impl Input {
     /// These flags, with the variables of this process.
     pub fn new(command_line: Flags) -> Result<Input> {
         let catalogue = Catalogue::new();
-        let variables = catalogue.flags_of_variables(|name| std::env::var_os(name))?;
+        let mut variables = catalogue.flags_of_variables(|name| std::env::var_os(name))?;
+        select_enclosing_cluster(&command_line, &mut variables);
         let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
         let may_write = !local_cluster::rootless::is_rootless()
             || nix::unistd::access(super::DATA_DIR, nix::unistd::AccessFlags::W_OK).is_ok();
@@ -110,6 +111,22 @@ impl Input {
             misspelt_variables: names.filter_map(|name| mistakes::of_variable(&catalogue, &name)).collect(),
             home: std::env::home_dir().filter(|_| !may_write),
         })
+    }
+}
+
+/// Gives a command in `isopod up -- COMMAND` the variables that name its cluster, which sudo has dropped. It would act
+/// on the machine's default cluster otherwise.
+fn select_enclosing_cluster(command_line: &Flags, variables: &mut Flags) {
+    const SELECTORS: [&str; 3] = ["name", "data-dir", "run-dir"];
+    if SELECTORS.iter().any(|flag| command_line.contains_key(*flag) || variables.contains_key(*flag)) {
+        return;
+    }
+
+    if let Some(cluster) = local_cluster::tied::enclosing() {
+        let values =
+            [cluster.name, cluster.data_dir.display().to_string(), cluster.run_dir.display().to_string()];
+        variables
+            .extend(SELECTORS.into_iter().zip(values).map(|(flag, value)| (flag.to_owned(), vec![value])));
     }
 }
 

@@ -8,7 +8,7 @@ const CHECKSUM_OF_TEMPLATES: &str =
 
 pub fn are_independent_of_each_other_and_their_template(cluster: &Cluster) {
     let host = Host::new(cluster);
-    host.start_site("original", "--nodes 2 --disable metrics-server");
+    host.start_site("original", "--nodes 2 --disable metrics-server --registry-port 5001");
     let seed = "echo saved >index.html; mkdir old; echo 1 >old/file; head -c 50000000 /dev/urandom >large";
     host.in_site("original", &format!("cd /claim; {seed}; mkdir -p /node/srv/app; cd /node/srv/app; {seed}"));
     host.run("isopod template create prepared --name original");
@@ -26,6 +26,7 @@ pub fn are_independent_of_each_other_and_their_template(cluster: &Cluster) {
     assert_eq!(["a", "b", "original"].map(|name| page(&host, name)), ["a", "saved", "saved"]);
     assert_eq!(host.run(CHECKSUM_OF_TEMPLATES), saved);
     cannot_reach_each_other(&host);
+    a_jobs_push_does_not_reach_the_original(&host);
 
     host.run("isopod down --name original --purge --force; isopod template delete prepared");
     host.run("isopod down --name b --force; isopod up --name b");
@@ -55,6 +56,15 @@ fn cannot_reach_each_other(host: &Host<'_>) {
             "logged in",
         );
     }
+}
+
+fn a_jobs_push_does_not_reach_the_original(host: &Host<'_>) {
+    let push =
+        |registry| format!("curl -s -o /dev/null -w %{{http_code}} -X POST {registry}/v2/web/blobs/uploads/");
+    let job = format!("{}; {}", push("localhost:5001"), push("$LOCAL_REGISTRY"));
+
+    assert_eq!(host.run(&format!("isopod up --from prepared -- sh -c '{job}'")), "403202");
+    assert_eq!(host.run(&push("localhost:5001")), "202");
 }
 
 /// Only the fork `a` is left.

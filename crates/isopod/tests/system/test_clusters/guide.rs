@@ -50,6 +50,6 @@ pub fn leads_from_kind_to_a_fork_for_each_job(cluster: &Cluster) {
     }
 
     assert_eq!(host.run("cat results"), "passed\npassed");
-    host.run("grep -r greeted logs/*/pods");
+    host.run("grep -r greeted logs/*/*/pods");
     host.assert_nothing_is_left();
 }

@@ -5,6 +5,7 @@ pub mod faults;
 pub mod forks;
 pub mod guide;
 pub mod ownership;
+pub mod rootless;
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -76,7 +76,18 @@ pub fn end_with_their_command_or_without_their_directories(cluster: &Cluster) {
     let printed =
         host.run(&format!("isopod up --publish 0:80 --export-logs logs -- sh -ec '{job}' || echo $?"));
     assert_eq!(printed, "node/node-1\n7");
-    host.run("test -s logs/node-1/isopod.log");
+    host.run("test -s logs/test-*/node-1/isopod.log");
+    host.fails("isopod up -- no-such-program", "was not found");
+    host.assert_nothing_is_left();
+
+    // sudo drops the variables that name the job's cluster.
+    let job = "env -u ISOPOD_NAME -u KUBECONFIG isopod node exec node-1 -- isopod ctr version >running; sleep 600; true";
+    let mut cancelled =
+        host.command(&format!("exec isopod up --export-logs logs -- sh -c '{job}'")).spawn().unwrap();
+    host.awaits("grep -c Server: running; ps -C sleep -o args= | grep 600", "1\nsleep 600");
+    host.run(&format!("kill {}; rm running", cancelled.id()));
+    assert_eq!(cancelled.wait().unwrap().code(), Some(143));
+    assert_eq!(host.run("ls logs | wc -l; ps -C sleep -o args= | grep 'sleep 600' || true"), "2");
     host.assert_nothing_is_left();
 
     let mut killed = host.command("exec isopod up -- sh -c 'touch running; exec sleep 600'").spawn().unwrap();

@@ -56,6 +56,20 @@ pub async fn existing_directories(
     Ok(existing)
 }
 
+/// Warns if what the containers write to bind mounts stays on `node`, as in a test cluster.
+pub fn warn_of_copies(machine: &impl crate::Machine, project: &Project, node: &str) {
+    let mounts = project.services.values().flat_map(Service::bind_mounts);
+    let written = mounts.filter(|mount| !mount.read_only && !mount.is_engine_socket());
+    let paths: std::collections::BTreeSet<&str> = written.map(|mount| mount.source.as_str()).collect();
+
+    if let Some(command) = machine.command_to_share(node, &Vec::from_iter(paths)) {
+        terminal::note!(
+            "warning: what the containers write to their bind mounts stays in the test cluster, and goes with it. \
+             To have it on this machine, run this, and then recreate the containers: {command}"
+        );
+    }
+}
+
 /// The kubelet's message if `node` cannot mount one of the `sources`, which are paths with their `hostPath` types.
 async fn mount_failure(
     namespace: &Namespace,

@@ -324,6 +324,7 @@ impl Request<'_> {
         let is_local = facts.is_local;
         ensure!(facts.settings.node.is_some(), "the cluster has no node");
         relocation::check(&namespace, &part, &stored.settings, &facts).await?;
+        bind_sources::warn_of_copies(machine, &part, facts.settings.node.as_deref().unwrap_or_default());
         let served_labels = facts.settings.traefik_labels;
         self.conversion.add_facts(project, &mut facts)?;
         source.read_files(&part, &mut facts)?;
