@@ -88,7 +88,9 @@ fn overlay(writing: Option<&Layers>, lower: &[PathBuf], target: &Path) -> std::i
 /// Replaces the root of this thread's mount namespace by a view of the host's files, with an empty `/run`. `stage` is a
 /// scratch directory.
 pub fn enter_own_root(layers: &Layers, stage: &Path) -> Result<()> {
-    let in_use = [std::env::current_exe()?, std::env::current_dir().unwrap_or_default()];
+    // On some systems, /etc and /usr are overlays, which otherwise count as a container's.
+    let in_use =
+        [std::env::current_exe()?, std::env::current_dir().unwrap_or_default(), "/etc".into(), "/usr".into()];
     let table = own_mount_table()?;
     let mut shown = shown_mounts(&table, &in_use);
     let (root, run) = (stage.join("root"), stage.join("run"));
