@@ -15,6 +15,7 @@
 //! - A command changes only the data directory that it was given, whatever paths the plan in there has.
 //! - Nothing that a node stores depends on where its data directory lies, so a copy of that directory works.
 
+mod config;
 mod down;
 mod files;
 pub mod keeper;
@@ -36,9 +37,11 @@ pub mod template;
 pub mod tied;
 mod up;
 mod uplink;
+mod user;
 mod view;
 
+pub use config::{Config, Flags};
 pub use down::{DownOptions, disconnect, down, stop_nodes};
 pub use machines::command_on;
 pub use plan::Plan;
-pub use up::{Config, Flags, Start, create_fork, up};
+pub use up::{Start, create_fork, up};

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 use crate::plan::{Plan, resolved};
-use crate::rootless;
+use crate::user::is_rootless;
 
 /// The directory with what belongs to the host and to no cluster. `--name` cannot give a data directory this name.
 const OF_SYSTEM: &str = "/var/lib/isopod.d";
@@ -18,7 +18,7 @@ const CLUSTERS: &str = "clusters";
 /// The directory with the list and the templates of the user for whom this process works.
 pub(crate) fn base() -> PathBuf {
     match std::env::home_dir() {
-        Some(home) if rootless::is_rootless() => resolved(&home.join(OF_USER)),
+        Some(home) if is_rootless() => resolved(&home.join(OF_USER)),
         _ => OF_SYSTEM.into(),
     }
 }

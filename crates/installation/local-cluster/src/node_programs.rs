@@ -17,11 +17,11 @@ use node::readiness::{client_of, is_ready};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::config::{Config, Flags};
 use crate::files::VOLUMES_PATH;
 use crate::machines::command_on;
 use crate::plan::Plan;
 use crate::programs::run;
-use crate::up::{Config, Flags};
 use crate::{kubeconfig, network};
 
 /// How long the agents' nodes may take to become Ready.

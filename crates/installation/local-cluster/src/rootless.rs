@@ -19,9 +19,9 @@ use nix::unistd::{self, AccessFlags, User};
 use crate::list;
 use crate::network::SWITCH;
 use crate::programs::run;
+use crate::user::INSIDE;
+pub use crate::user::is_rootless;
 
-/// The variable that tells the processes in a session that they are not the machine's root.
-const INSIDE: &str = "_ISOPOD_ROOTLESS";
 /// In the session's directory: each command in the session has a shared lock on it.
 const IN_USE: &str = "in-use";
 /// In the session's directory: it is locked by the command that looks for the holder, or starts it.
@@ -29,11 +29,6 @@ const ENTERING: &str = "entering";
 /// How many further user and group IDs a session needs. Images have files and users up to `nobody`.
 const IDS: u64 = 65_536;
 const CGROUPS: &str = "/sys/fs/cgroup";
-
-/// Whether this process works for an ordinary user, inside a session or not.
-pub fn is_rootless() -> bool {
-    !unistd::geteuid().is_root() || std::env::var_os(INSIDE).is_some()
-}
 
 fn directory() -> PathBuf {
     list::base().join("session")

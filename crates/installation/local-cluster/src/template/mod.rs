@@ -26,7 +26,7 @@ use ip_family::IpFamily;
 use serde::{Deserialize, Serialize};
 
 pub use self::contents::check_source;
-use crate::up::Flags;
+use crate::config::Flags;
 use crate::{list, rootless};
 
 const DESCRIPTION: &str = "template.json";

@@ -1,0 +1,9 @@
+//! Tells root's test clusters from those of an ordinary user.
+
+/// The variable that tells the processes in a session that they are not the machine's root.
+pub const INSIDE: &str = "_ISOPOD_ROOTLESS";
+
+/// Whether this process works for an ordinary user, inside a session or not.
+pub fn is_rootless() -> bool {
+    !nix::unistd::geteuid().is_root() || std::env::var_os(INSIDE).is_some()
+}
