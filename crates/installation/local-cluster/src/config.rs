@@ -36,7 +36,7 @@ pub struct Config {
     pub registry_port: WantedPort,
     /// The values of `--mount`.
     pub mounts: Vec<Mount>,
-    /// The directories of the host that other flags tell the cluster to write to, such as a backup repository.
+    /// The directories of the host that other flags name for the cluster's output, such as a backup repository.
     pub output_dirs: Vec<PathBuf>,
     /// The flags that the user has given to this command. The servers get them.
     pub given: Flags,

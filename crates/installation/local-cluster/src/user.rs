@@ -1,6 +1,6 @@
-//! Tells root's test clusters from those of an ordinary user.
+//! Distinguishes root's test clusters from those of an ordinary user.
 
-/// The variable that tells the processes in a session that they are not the machine's root.
+/// The variable that marks the processes of a session, which are root only in its user namespace.
 pub const INSIDE: &str = "_ISOPOD_ROOTLESS";
 
 /// Whether this process works for an ordinary user, inside a session or not.

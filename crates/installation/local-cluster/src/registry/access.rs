@@ -34,7 +34,7 @@ impl Access {
     ///
     /// On a fork's nodes, the port of its template's registry leads to the fork's own. A job that pushed to that port on
     /// the host would change another cluster, and test its old image. Docker pushes from its daemon, so the caller does
-    /// not tell which cluster is meant.
+    /// not identify the cluster that is meant.
     pub fn refusal_of_pushes(&self, port: u16) -> Option<String> {
         let Access::Administrators { .. } = self else { return None };
         let fork = crate::tied::heir_of_registry(port)?;

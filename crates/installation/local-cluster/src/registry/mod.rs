@@ -75,7 +75,7 @@ pub(crate) fn choose_port(plan: &mut Plan, wanted: WantedPort, held: Option<&Pla
     Ok(())
 }
 
-/// Tells development tools the registry's port, or that there is none. Leaves an announcement of the user's alone.
+/// Publishes the registry's port for development tools, or withdraws it. Leaves the user's own ConfigMap alone.
 pub(crate) async fn announce(kubeconfig: &Path, port: Option<u16>) -> Result<()> {
     let api = JsonApi::new(node::readiness::client_of(kubeconfig).await?);
     let path = format!("{CONFIG_MAPS}/{ANNOUNCEMENT}");

@@ -241,7 +241,7 @@ fn config(flags: &ServerFlags, settings: &Settings) -> Result<local_cluster::Con
     })
 }
 
-/// The directories of this machine that `flags` tell a cluster to write to. Whoever names one expects to find the files.
+/// The directories of this machine that `flags` name for a cluster's output. Whoever names one expects to find the files.
 fn output_dirs(flags: &Flags) -> Vec<PathBuf> {
     let values = |flag: &str| flags.get(flag).into_iter().flatten().map(String::as_str);
     let named =
