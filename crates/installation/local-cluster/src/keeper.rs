@@ -4,7 +4,6 @@
 //! the host's kubeconfig and the nodes' views of the host's files current.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -78,9 +77,10 @@ pub(crate) async fn start(plan: &Plan) -> Result<()> {
     command.arg("keeper").arg(&directory).current_dir("/");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log)?);
     process::detach(&mut command);
-    let output = command.spawn()?.stdout.context("the keeper has no output")?;
+    let mut keeper = command.spawn()?;
+    let output = keeper.stdout.take().context("the keeper has no output")?;
 
-    let is_listening = BufReader::new(output).lines().next().transpose()?.is_some();
+    let is_listening = programs::await_readiness(&mut keeper, output).context("start the keeper")?;
     let warnings = std::fs::read_to_string(&log)?;
     ensure!(is_listening, "{}", warnings.trim().trim_start_matches("isopod: "));
     eprint!("{warnings}");

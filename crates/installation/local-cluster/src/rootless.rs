@@ -18,7 +18,7 @@ use nix::unistd::{self, AccessFlags, User};
 
 use crate::list;
 use crate::network::SWITCH;
-use crate::programs::run;
+use crate::programs::{await_readiness, run};
 use crate::user::INSIDE;
 pub use crate::user::is_rootless;
 
@@ -126,10 +126,8 @@ fn prepare(holder: &mut Child, maps: [IdMap; 2]) -> Result<()> {
         run(Command::new(program).args(numbers)).map_err(forbidden)?;
     }
     let output = holder.stdout.take().context("the session's process has no output")?;
-    ensure!(
-        std::io::BufRead::lines(std::io::BufReader::new(output)).next().is_some(),
-        "the session's process has ended"
-    );
+    let is_holding = await_readiness(holder, output).context("start the session's process")?;
+    ensure!(is_holding, "the session's process has ended");
 
     join(holder.id()).map_err(forbidden)?;
     // These are the settings of root's clusters, which the user may not read.

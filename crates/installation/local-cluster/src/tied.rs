@@ -4,8 +4,8 @@
 //! process is gone, and removes the cluster. One process waits for that from the start. If it is killed too, the next
 //! start of any test cluster finds the tie.
 
-use std::fs::File;
-use std::io::Write;
+use std::fs::{File, TryLockError};
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -72,30 +72,51 @@ impl Tie {
     }
 }
 
-/// The clusters whose commands run, as far as this user may know.
-fn held() -> Vec<Cluster> {
-    let read = |path: PathBuf| {
-        let tie = File::open(path).ok()?;
-        tie.try_lock_shared().err().and_then(|_| serde_json::from_reader(&tie).ok())
+/// The clusters whose commands run, by the ties in `directory`.
+fn held(directory: &Path) -> Result<Vec<Cluster>> {
+    // A user who cannot look into the directory, such as one without a home, has made no tie.
+    if !directory.exists() {
+        return Ok(Vec::new());
+    }
+
+    let mut clusters = Vec::new();
+    for path in mounts::entries(directory).with_context(|| format!("read {}", directory.display()))? {
+        clusters.extend(read_if_held(&path).with_context(|| format!("read {}", path.display()))?);
+    }
+    Ok(clusters)
+}
+
+fn read_if_held(path: &Path) -> Result<Option<Cluster>> {
+    let tie = match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
     };
-    mounts::entries(&directory()).unwrap_or_default().into_iter().filter_map(read).collect()
+
+    // A tie is empty until its process has named the cluster, which does not exist before that.
+    match tie.try_lock_shared() {
+        Err(TryLockError::WouldBlock) if tie.metadata()?.len() > 0 => Ok(serde_json::from_reader(&tie)?),
+        Err(TryLockError::Error(error)) => Err(error.into()),
+        _ => Ok(None),
+    }
 }
 
 /// The cluster of the command that has started this process, directly or not.
-pub fn enclosing() -> Option<Cluster> {
-    let mut clusters = held();
+pub fn enclosing() -> Result<Option<Cluster>> {
+    let mut clusters = held(&directory())?;
     let of_holder = |pid| clusters.iter().position(|cluster| cluster.holder == pid);
-    let nearest = process::ancestors(std::process::id() as i32).find_map(of_holder)?;
-    Some(clusters.swap_remove(nearest))
+    let nearest = process::ancestors(std::process::id() as i32).find_map(of_holder);
+    Ok(nearest.map(|nearest| clusters.swap_remove(nearest)))
 }
 
 /// The name of a command's fork whose template had its registry at `port`.
-pub(crate) fn heir_of_registry(port: u16) -> Option<String> {
-    let is_heir = |cluster: &Cluster| {
-        let plan = list::with_data_dir(&cluster.data_dir).ok().flatten();
-        plan.is_some_and(|plan| plan.former_registry_ports.contains(&port))
-    };
-    held().into_iter().find(is_heir).map(|cluster| cluster.name)
+pub(crate) fn heir_of_registry(port: u16) -> Result<Option<String>> {
+    for cluster in held(&directory())? {
+        let plan = list::with_data_dir(&cluster.data_dir)?;
+        if plan.is_some_and(|plan| plan.former_registry_ports.contains(&port)) {
+            return Ok(Some(cluster.name));
+        }
+    }
+    Ok(None)
 }
 
 /// The process `pid` and its descendants, but not those that have detached themselves.
@@ -156,4 +177,31 @@ fn remove(path: &Path) -> Result<()> {
         }
     }
     Ok(std::fs::remove_file(path)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_held_tie_that_cannot_be_read_is_an_error_and_not_the_absence_of_a_command() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("tie");
+        let names = || {
+            held(directory.path())
+                .map(|held| held.into_iter().map(|cluster| cluster.name).collect::<String>())
+        };
+        let tie = File::create(&path).unwrap();
+        tie.lock().unwrap();
+        assert_eq!(names().unwrap(), "");
+
+        std::fs::write(&path, r#"{"name": "job", "dataDir": "/d", "runDir": "/r", "holder": 1}"#).unwrap();
+        assert_eq!(names().unwrap(), "job");
+
+        std::fs::write(&path, r#"{"name": "job""#).unwrap();
+        assert!(names().is_err());
+
+        tie.unlock().unwrap();
+        assert_eq!(names().unwrap(), "");
+    }
 }

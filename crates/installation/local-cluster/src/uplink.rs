@@ -4,7 +4,6 @@
 //! slirp4netns passes its connections out, and the keeper passes those to the host's ports in.
 
 use std::fs::File;
-use std::io::Read;
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -60,7 +59,7 @@ pub fn start(plan: &Plan) -> Result<()> {
     }
 
     let log = plan.run_dir.join("machines/uplink.log");
-    let (mut readiness, writer) = std::io::pipe()?;
+    let (readiness, writer) = std::io::pipe()?;
     let mut command = Command::new(PROGRAM);
     command.args([
         "--configure",
@@ -72,10 +71,11 @@ pub fn start(plan: &Plan) -> Result<()> {
     command.arg(&uplink.network).arg(INTERFACE).current_dir("/");
     command.stdin(writer).stdout(Stdio::null()).stderr(File::create(&log)?);
     process::detach(&mut command);
-    command.spawn().with_context(|| format!("run {PROGRAM}"))?;
+    let mut relay = command.spawn().with_context(|| format!("run {PROGRAM}"))?;
     drop(command);
 
-    let is_ready = readiness.read(&mut [0])? == 1;
+    let is_ready =
+        programs::await_readiness(&mut relay, readiness).with_context(|| format!("start {PROGRAM}"))?;
     ensure!(is_ready, "{PROGRAM} has ended: {}", std::fs::read_to_string(log)?.trim());
     Ok(())
 }

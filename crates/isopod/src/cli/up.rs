@@ -358,7 +358,7 @@ pub async fn conclude(flags: &ServerFlags, settings: &Settings, not_running: Opt
 
     // The command that the cluster is tied to gets its kubeconfig.
     if not_running.is_none()
-        && local_cluster::tied::enclosing().is_some_and(|tied| tied.data_dir == local.data_dir)
+        && local_cluster::tied::enclosing()?.is_some_and(|tied| tied.data_dir == local.data_dir)
     {
         return Ok(());
     }

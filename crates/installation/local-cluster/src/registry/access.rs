@@ -37,7 +37,12 @@ impl Access {
     /// not identify the cluster that is meant.
     pub fn refusal_of_pushes(&self, port: u16) -> Option<String> {
         let Access::Administrators { .. } = self else { return None };
-        let fork = crate::tied::heir_of_registry(port)?;
+        let fork = match crate::tied::heir_of_registry(port) {
+            Ok(fork) => fork?,
+            Err(error) => {
+                return Some(format!("failed to check whether the push is meant for a fork: {error:#}"));
+            }
+        };
         Some(format!(
             "localhost:{port} takes no push while the fork {fork} runs, in which that name means another registry. In \
              the fork's command, push to $LOCAL_REGISTRY; its pods then get the image under both names"

@@ -94,7 +94,7 @@ impl Input {
     pub fn new(command_line: Flags) -> Result<Input> {
         let catalogue = Catalogue::new();
         let mut variables = catalogue.flags_of_variables(|name| std::env::var_os(name))?;
-        select_enclosing_cluster(&command_line, &mut variables);
+        select_enclosing_cluster(&command_line, &mut variables)?;
         let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
         let may_write = !local_cluster::rootless::is_rootless()
             || nix::unistd::access(super::DATA_DIR, nix::unistd::AccessFlags::W_OK).is_ok();
@@ -116,18 +116,19 @@ impl Input {
 
 /// Gives a command in `isopod up -- COMMAND` the variables that name its cluster, which sudo has dropped. It would act
 /// on the machine's default cluster otherwise.
-fn select_enclosing_cluster(command_line: &Flags, variables: &mut Flags) {
+fn select_enclosing_cluster(command_line: &Flags, variables: &mut Flags) -> Result<()> {
     const SELECTORS: [&str; 3] = ["name", "data-dir", "run-dir"];
     if SELECTORS.iter().any(|flag| command_line.contains_key(*flag) || variables.contains_key(*flag)) {
-        return;
+        return Ok(());
     }
 
-    if let Some(cluster) = local_cluster::tied::enclosing() {
+    if let Some(cluster) = local_cluster::tied::enclosing()? {
         let values =
             [cluster.name, cluster.data_dir.display().to_string(), cluster.run_dir.display().to_string()];
         variables
             .extend(SELECTORS.into_iter().zip(values).map(|(flag, value)| (flag.to_owned(), vec![value])));
     }
+    Ok(())
 }
 
 /// A file that could not be read, so that something may be missing.
