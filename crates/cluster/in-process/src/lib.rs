@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use apimachinery::user::UserInfo;
-use client::{Client, Informers, Resource, Selection, SourceEvent, WatchSource, WriteSink};
-use futures::StreamExt;
+use client::{Client, Informers, RequestMetrics, Resource, Selection, SourceEvent, WatchSource, WriteSink};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
 use kube_apiserver::{Body, Handle, SourceEvent as ServerEvent, Wanted};
 
 /// Creates API clients for the components that run in the API server's process.
@@ -24,12 +24,18 @@ pub struct Local {
     handle: Handle,
     source: Arc<Source>,
     informers: Informers,
+    requests: Arc<RequestMetrics>,
 }
 
 impl Local {
     pub fn new(handle: Handle, informers: Informers) -> Local {
         let source = Arc::new(Source(handle.clone()));
-        Local { handle, source, informers }
+        Local { handle, source, informers, requests: RequestMetrics::of_process().clone() }
+    }
+
+    /// For a component with metrics of its own, which show the requests of the clients that it gets from the result.
+    pub fn counted_apart(&self) -> Local {
+        Local { requests: Arc::default(), ..self.clone() }
     }
 
     /// Returns direct access to the API server's watch cache, for a reader that lists and watches without an informer.
@@ -42,10 +48,11 @@ impl Local {
         let agent = format!("{user_agent}/{}", env!("CARGO_PKG_VERSION"));
         let agent = http::HeaderValue::from_bytes(agent.as_bytes())
             .unwrap_or(http::HeaderValue::from_static("isopod"));
-        let service = InProcess { handle: self.handle.clone(), user, agent };
+        let service = InProcess { handle: self.handle.clone(), user, agent, requests: self.requests.clone() };
         let kube = kube::Client::new(service.clone(), "default");
         Client::new(kube, self.source.clone(), self.informers.clone(), user_agent)
             .with_write_sink(Arc::new(service))
+            .with_request_metrics(self.requests.clone())
     }
 }
 
@@ -56,6 +63,19 @@ struct InProcess {
     user: UserInfo,
     /// The user agent, which determines the field manager of the component's writes.
     agent: http::HeaderValue,
+    requests: Arc<RequestMetrics>,
+}
+
+impl InProcess {
+    async fn send(self, mut request: http::Request<Body>) -> http::Response<Body> {
+        request.headers_mut().entry(http::header::USER_AGENT).or_insert(self.agent);
+        let (write, counted) = (client::LoggedWrite::begin(&request), self.requests.begin(&request));
+
+        let response = self.handle.call(request, self.user).await;
+        write.finish(response.status());
+        counted.finish(Some(response.status()));
+        response
+    }
 }
 
 impl tower_service::Service<http::Request<kube::client::Body>> for InProcess {
@@ -68,27 +88,15 @@ impl tower_service::Service<http::Request<kube::client::Body>> for InProcess {
     }
 
     fn call(&mut self, request: http::Request<kube::client::Body>) -> Self::Future {
-        let (handle, user) = (self.handle.clone(), self.user.clone());
-        let mut request = request.map(Body::wrap);
-        request.headers_mut().entry(http::header::USER_AGENT).or_insert_with(|| self.agent.clone());
-        Box::pin(async move {
-            let write = client::LoggedWrite::begin(&request);
-            let response = handle.call(request, user).await;
-            write.finish(response.status());
-            Ok(response)
-        })
+        Box::pin(self.clone().send(request.map(Body::wrap)).map(Ok))
     }
 }
 
 /// Bypasses kube's client, which passes each request through a task of its own and copies the response.
 impl WriteSink for InProcess {
     fn write(&self, request: http::Request<Vec<u8>>) -> BoxFuture<'_, kube::Result<()>> {
-        let mut request = request.map(Body::full);
-        request.headers_mut().entry(http::header::USER_AGENT).or_insert_with(|| self.agent.clone());
         Box::pin(async {
-            let write = client::LoggedWrite::begin(&request);
-            let response = self.handle.call(request, self.user.clone()).await;
-            write.finish(response.status());
+            let response = self.clone().send(request.map(Body::full)).await;
             if response.status().is_success() { Ok(()) } else { Err(api_error(response).await) }
         })
     }

@@ -115,6 +115,7 @@ impl Metrics {
         self.families.render(out);
         self.requests.render(out, self.families.shows_native_histograms());
         self.process.render(out);
+        client::RequestMetrics::of_process().render(out);
         let help = "[STABLE] In-flight requests, split into read-only and mutating.";
         let mut writer = FamilyWriter::new(out, "apiserver_current_inflight_requests", "gauge", help);
         for (kind, count) in ["readOnly", "mutating"].into_iter().zip(&self.at_work) {

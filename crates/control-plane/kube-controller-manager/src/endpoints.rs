@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Delta, EventRecorder, Informer, Selection, WorkQueue, reference};
-use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service};
+use k8s_openapi::api::core::v1::{
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Node, Pod, Service,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 
@@ -17,7 +19,7 @@ use crate::support::pacing;
 use crate::support::pod_view::{PodView, Ports, views};
 use crate::support::services::{ServiceSelectors, find_service, has_address, selector};
 use crate::support::workers::run_workers;
-use crate::support::{decoding, deletion};
+use crate::support::{built_in, decoding, deletion};
 
 const MANAGED_BY: (&str, &str) = ("endpoints.kubernetes.io/managed-by", "endpoint-controller");
 const HEADLESS: &str = "service.kubernetes.io/headless";
@@ -31,6 +33,7 @@ struct Controller {
     ctx: Context,
     services: Informer<Service>,
     pods: Informer<Pod>,
+    nodes: Informer<Node>,
     endpoints: Informer<Endpoints>,
     /// Keys whose last write failed. It may have taken effect, and then the informer is yet to show it.
     in_doubt: Mutex<HashSet<String>>,
@@ -46,6 +49,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let controller = Arc::new(Controller {
         services: ctx.client.informer(),
         pods: ctx.client.informer(),
+        nodes: ctx.client.informer(),
         endpoints: ctx.client.informer_selected(Selection::all()),
         in_doubt: Mutex::default(),
         deleted: Mutex::default(),
@@ -70,6 +74,8 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let delay = ctx.config.endpoints.endpoint_updates_batch_period;
     ctx.subscribe(&controller.pods, move |delta| c.selectors.enqueue(&c.pods, delta, &q, delay));
     controller.pods.synced().await;
+    built_in::follow(&ctx, queue.clone());
+    controller.nodes.synced().await;
     let (c, q) = (controller.clone(), queue.clone());
     ctx.subscribe(&controller.endpoints, move |delta| {
         // Recreate Endpoints that this controller did not delete, and delete those left over from deleted services.
@@ -117,7 +123,8 @@ impl Controller {
             return Ok(None);
         };
         let Some(selector) = service.spec.as_ref().and_then(selector) else { return Ok(None) };
-        let pods = views(&self.pods, &self.pods.select(namespace, &selector));
+        let mut pods = views(&self.pods, &self.pods.select(namespace, &selector));
+        pods.extend(built_in::stand_ins(&self.nodes, &service));
         self.queue.throttle(key.to_owned(), pacing::pause(pods.len()));
         let Some(wanted) = plan(&service, &pods, present.as_ref()) else { return Ok(None) };
         match decoding::save(&self.ctx.client.kube(), &wanted).await {
@@ -208,7 +215,7 @@ fn subsets(service: &Service, pods: &[Arc<PodView>]) -> Vec<EndpointSubset> {
             ip: ip.to_owned(),
             hostname: pod.hostname_for(name).map(str::to_owned),
             node_name: Some(pod.spec.node_name.clone()).filter(|n| !n.is_empty()),
-            target_ref: Some(pod.reference()),
+            target_ref: pod.reference(),
         };
         let subset = by_ports.entry(ports).or_default();
         match publish_unready || pod.is_ready() {

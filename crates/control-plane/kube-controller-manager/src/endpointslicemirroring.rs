@@ -15,6 +15,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::Context;
+use crate::endpointslice::trigger_time::TRIGGER_TIME;
 use crate::endpointslice::{MANAGED_BY, SERVICE_NAME};
 use crate::support::errors::{ApiError, IgnoreNotFound};
 use crate::support::workers::run_workers;
@@ -23,7 +24,6 @@ const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 const SERVICE_INDEX: &str = "endpointslice-mirrored";
 
 pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {

@@ -13,6 +13,7 @@ use joining::node_certificate::{
 };
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
+use kubelet::KubeletCertificate;
 use pki::certificate::{blocks, common_name, is_plausible, is_signed_by, key_id, validity};
 use pki::files::{self, Locked};
 use pki::{Pair, Subject};
@@ -216,6 +217,10 @@ impl Certificates {
                         certificate = identity.file(),
                         "failed to renew this node's certificate: {error:#}; trying again later"
                     );
+                    match identity {
+                        Identity::Serving => KubeletCertificate::Serving.count_failed_renewal(),
+                        _ => KubeletCertificate::Client.count_failed_renewal(),
+                    }
                     next = next.min(RETRY_AFTER);
                 }
             }

@@ -263,6 +263,10 @@ impl KubeletCertificates {
                     }
                     Err(error) => {
                         tracing::warn!(?purpose, "failed to renew the kubelet's certificate: {error:#}");
+                        match purpose {
+                            Purpose::Client => kubelet::KubeletCertificate::Client.count_failed_renewal(),
+                            Purpose::Server => kubelet::KubeletCertificate::Serving.count_failed_renewal(),
+                        }
                         RETRY_AFTER
                     }
                 };

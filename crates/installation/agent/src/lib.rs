@@ -157,6 +157,8 @@ async fn serve(config: &Config, token: Option<&Token>, shutdown: &CancellationTo
         pki: certificates.directory.clone(),
         liveness: Default::default(),
         alone: Default::default(),
+        client_certificate: Some(certificates.directory.join(format!("{}.crt", Identity::Node.file()))),
+        metrics_ports: Default::default(),
     };
 
     // Also cancelled when the cluster's settings or the machine change.

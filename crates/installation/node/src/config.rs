@@ -25,6 +25,10 @@ pub struct Node {
     pub liveness: liveness::Verdicts,
     /// Whether this is the cluster's only machine.
     pub alone: client::Alone,
+    /// The kubelet's client certificate. `None` on a server, whose kubelet needs none.
+    pub client_certificate: Option<PathBuf>,
+    /// A server has offered the ports of its control plane already.
+    pub metrics_ports: component::scraping::MetricsPorts,
 }
 
 /// One node. The fields mean what the flags of their names mean.

@@ -29,6 +29,7 @@ mod resolvers;
 mod runtime_classes;
 pub mod runtime_flags;
 mod sandboxes;
+mod scraping;
 mod tunnels;
 pub mod usual_paths;
 pub mod watchdog;
@@ -41,6 +42,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use client::Client;
 use component::Supervisor;
+use component::scraping::BuiltIn;
 use host::progress;
 use k8s_openapi::api::core::v1::{Namespace, Node as NodeObject, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -49,6 +51,7 @@ use liveness::NodeState;
 use membership::version::Running;
 use pki::{Pki, Subject};
 use tokio::sync::watch;
+use transport::accept::Listener as _;
 
 pub use crate::config::{ClusterConfig, Config, Node, Part};
 use crate::edge::{Access, Edge};
@@ -196,6 +199,7 @@ pub fn start(
     config.tls = Some((node.pki.join("kubelet.crt"), node.pki.join("kubelet.key")));
     // This process renews the node's certificates itself.
     config.rotate_certificates = true;
+    config.client_certificate = node.client_certificate.clone();
     node.kubelet.apply(&mut config)?;
     config.flag_values = settings.components.kubelet_values();
     migrate_kubelet_directory(&config)?;
@@ -258,6 +262,15 @@ pub fn start(
     checks.mistakes.clone_from(&settings.mistakes);
     own_faults::start(components, checks.clone(), clients.kubelet.clone(), node.name.clone());
 
+    let scraping = scraping::Scraping {
+        ports: node.metrics_ports.clone(),
+        node_name: node.name.clone(),
+        addresses: node.addresses.clone(),
+        pod_ranges: settings.cluster.cluster_cidr.clone(),
+        reader: clients.kube_proxy.clone(),
+        kubelet: clients.kubelet.clone(),
+    };
+
     let kubelet_checks = checks.clone();
     let client = clients.kubelet;
     let withdrawal = settings.cluster.failover.is_fast().then(|| withdrawal::Withdrawal {
@@ -285,6 +298,7 @@ pub fn start(
         let client = clients.kube_proxy;
         let mut config = settings.components.kube_proxy(&settings.cluster, &node.name)?;
         config.attempts = checks.attempts(NodeState::ServiceRules);
+        config.cluster_metrics = Some(node.metrics_ports.offer(BuiltIn::Proxy));
         let silent = node.liveness.subscribe();
         components.keep_running("kube-proxy", move |shutdown| {
             let proxy = kube_proxy::run_avoiding(config.clone(), silent.clone(), client.clone(), shutdown);
@@ -339,21 +353,47 @@ pub fn start(
         network::Clients { network_policy: clients.network_policy, load_balancers, ingress: clients.ingress };
     network::start_on_node(components, settings, network_clients, &node, &checks)?;
 
-    if !settings.has(Part::ClusterDns) {
+    if settings.has(Part::ClusterDns) {
+        start_dns(components, settings, &node, resolv_conf, clients.cluster_dns, &checks)?;
+    } else {
         Edge::Dns.keep_stopped(components, &settings.run_dir);
-        return Ok(ready);
     }
 
+    scraping.start(components);
+    Ok(ready)
+}
+
+/// `resolv_conf` is the kubelet's.
+fn start_dns(
+    components: &mut Supervisor,
+    settings: &Config,
+    node: &Node,
+    resolv_conf: PathBuf,
+    access: Access,
+    checks: &Checks,
+) -> Result<()> {
     let listen = node.addresses.iter().map(|address| SocketAddr::new(*address, addons::DNS_PORT));
     let mut config = cluster_dns::Config::new(listen.collect());
     config.cluster_domain = settings.cluster.cluster_domain.clone();
     config.resolv_conf =
         resolvers::share(components, &settings.run_dir, resolv_conf, settings.cluster_dns()?);
     config.allow_from = network::dns_clients(settings);
-    start_informers_for_dns(&clients.cluster_dns.client);
-    let ports = [addons::DNS_PORT];
-    Edge::Dns.keep_running(components, settings, &node, &config, &ports, clients.cluster_dns, &checks)?;
-    Ok(ready)
+    start_informers_for_dns(&access.client);
+    let keeper =
+        Edge::Dns.keep_running(components, settings, node, &config, &[addons::DNS_PORT], access, checks)?;
+
+    // The confined process cannot open a port by itself, and does not know the Services' selectors.
+    let port = node.metrics_ports.offer(BuiltIn::Dns);
+    components.keep_running("dns-metrics", move |shutdown| {
+        let (listener, keeper) = (port.listener(None), keeper.clone());
+        async move {
+            while let Some(scrape) = shutdown.run_until_cancelled(listener.next()).await {
+                keeper.pass(scrape?.into_std()?);
+            }
+            Ok(())
+        }
+    });
+    Ok(())
 }
 
 /// Starts the informers of the resources that cluster DNS shares with other components. On an agent, the DNS process

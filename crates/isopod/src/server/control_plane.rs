@@ -5,6 +5,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use client::{Alone, Client};
 use component::Supervisor;
+use component::scraping::{BuiltIn, MetricsPorts};
 use in_process::Local;
 use pki::Pki;
 use tokio::sync::watch;
@@ -28,6 +29,7 @@ pub fn start(
     pki: &Pki,
     signers: watch::Receiver<Signers>,
     local: &Local,
+    ports: &MetricsPorts,
 ) -> Result<Alone> {
     if has_local_storage(server) {
         let admin = administrator(local);
@@ -43,13 +45,14 @@ pub fn start(
 
     let mut watches_alone = Alone::default();
     if !server.control_plane.disable_controller_manager {
-        watches_alone = start_controller_manager(components, server, elections, pki, signers, local)?;
+        let local = &local.counted_apart();
+        watches_alone = start_controller_manager(components, server, elections, pki, signers, local, ports)?;
     } else if has_local_storage(server) {
         start_provisioner(components, elections, local);
     }
 
     if !server.control_plane.disable_scheduler {
-        start_scheduler(components, server, elections, pki, local)?;
+        start_scheduler(components, server, elections, pki, &local.counted_apart(), ports)?;
     }
     Ok(watches_alone)
 }
@@ -78,6 +81,7 @@ fn start_controller_manager(
     pki: &Pki,
     signers: watch::Receiver<Signers>,
     local: &Local,
+    ports: &MetricsPorts,
 ) -> Result<Alone> {
     // The last two are for machines that join.
     let mut controllers: Vec<String> =
@@ -108,6 +112,9 @@ fn start_controller_manager(
     let watches_alone = if config.watches_heartbeats() { elections.alone.clone() } else { Alone::default() };
     config.keeps_unconfirmed_endpoints = cluster.failover.is_fast();
     config.credentials = Some(credentials(local));
+    if let Some(serving) = &mut config.serving {
+        serving.for_cluster = Some(ports.offer(BuiltIn::ControllerManager));
+    }
 
     let client = manager_client(local);
     components.keep_running("kube-controller-manager", move |shutdown| {
@@ -152,12 +159,16 @@ fn start_scheduler(
     elections: &Elections,
     pki: &Pki,
     local: &Local,
+    ports: &MetricsPorts,
 ) -> Result<()> {
     let client = component(local, "system:kube-scheduler", &[], "kube-scheduler");
-    let configuration = kube_scheduler::Configuration {
+    let mut configuration = kube_scheduler::Configuration {
         leader_election: elections.of("kube-scheduler"),
         ..server.control_plane.kube_scheduler(serving_flags(pki))?
     };
+    if let Some(serving) = &mut configuration.serving {
+        serving.for_cluster = Some(ports.offer(BuiltIn::Scheduler));
+    }
 
     components.keep_running("kube-scheduler", move |shutdown| {
         kube_scheduler::run_configured(configuration.clone(), client.clone(), shutdown)

@@ -185,6 +185,7 @@ pub async fn run(reloader: Arc<Reloader>, shutdown: CancellationToken) -> Result
             tracing::error!(
                 "failed to renew this server's certificates, so the current certificates stay in use: {error:#}"
             );
+            kubelet::KubeletCertificate::Serving.count_failed_renewal();
         }
     }
     Ok(())

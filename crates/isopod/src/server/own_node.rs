@@ -1,12 +1,12 @@
 //! The node of a server.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use apimachinery::user::SYSTEM_MASTERS;
 use client::{Alone, Client};
 use component::Supervisor;
+use component::scraping::MetricsPorts;
 use in_process::Local;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::api::{ListParams, Patch, PatchParams};
@@ -27,13 +27,13 @@ const ROLE: &str = "node-role.kubernetes.io/control-plane";
 /// `is_only_server` is what [`super::control_plane::start`] returns.
 pub fn start(
     components: &mut Supervisor,
-    config: &node::Config,
+    server: &super::Config,
     pki: &Pki,
     local: &Local,
-    node_name: &str,
-    node_ips: &[IpAddr],
     is_only_server: Alone,
+    metrics_ports: MetricsPorts,
 ) -> Result<watch::Receiver<bool>> {
+    let (config, node_name, node_ips) = (&server.node, server.name.as_str(), &server.api.node_ips);
     let admin = component(local, "system:isopod", &[SYSTEM_MASTERS], "isopod");
     let nodes = admin.informer::<NodeObject>();
     let name = node_name.to_owned();
@@ -48,11 +48,13 @@ pub fn start(
         alone: Alone::when(move || is_only_server.is_now() && nodes.len() <= 1),
         kubelet: config.components.kubelet()?,
         pki: config.pki_dir(),
+        client_certificate: None,
+        metrics_ports,
     };
     let access = |account| Access { client: service_account_clients(local)(account), source: local.source() };
     let clients = Clients {
-        kubelet: component(local, &user, &organizations, "kubelet"),
-        kube_proxy: component(local, "system:kube-proxy", &[], "kube-proxy"),
+        kubelet: component(&local.counted_apart(), &user, &organizations, "kubelet"),
+        kube_proxy: component(&local.counted_apart(), "system:kube-proxy", &[], "kube-proxy"),
         flannel: service_account_clients(local)("flannel"),
         cluster_dns: access("cluster-dns"),
         network_policy: service_account_clients(local)("network-policy"),

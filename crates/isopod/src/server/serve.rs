@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use client::{Client, Informers};
 use component::Supervisor;
+use component::scraping::MetricsPorts;
 use futures::{FutureExt as _, TryFutureExt as _};
 use host::{heap, log_files, progress};
 use in_process::Local;
@@ -341,6 +342,7 @@ impl Server<'_> {
         let reloader = self.start_credentials(&mut components, api, &admin, loaded).await?;
         super::backups::migrate_journal(&mut components, &config.data_dir, &admin);
         node_approver::returning_nodes::serve(&api.handle, local.clone(), api.shutdown.clone());
+        let metrics_ports = MetricsPorts::default();
         let is_only_server = control_plane::start(
             &mut components,
             config,
@@ -348,6 +350,7 @@ impl Server<'_> {
             &self.pki,
             reloader.signers(),
             local,
+            &metrics_ports,
         )?;
         if config.membership.may_have_others {
             self.start_removals(&mut components, &admin, reloader.clone());
@@ -398,15 +401,11 @@ impl Server<'_> {
             });
         } else {
             let name = &self.config.name;
-            let ready = own_node::start(
-                &mut components,
-                &config.node,
-                &self.pki,
-                local,
-                name,
-                &self.config.api.node_ips,
-                is_only_server,
-            )?;
+            if let Some(engine) = &self.opened.engine {
+                store::serve_metrics(&mut components, engine, &metrics_ports);
+            }
+            let ready =
+                own_node::start(&mut components, config, &self.pki, local, is_only_server, metrics_ports)?;
             if config.control_plane.disable_controller_manager {
                 // The user's own controller manager may start only after this server, and a new node needs it for its
                 // pod CIDR.

@@ -5,9 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use component::Supervisor;
+use component::plain::{self, Answer, Handler};
+use component::scraping::{BuiltIn, MetricsPorts};
 use data_dir::Marker;
 use etcd::rpc::Member;
 use etcd::{Directory, Engine, Options};
+use futures::FutureExt as _;
 use membership::life;
 use pki::Pki;
 use storage::Store;
@@ -143,6 +147,19 @@ async fn renew_peer_certificate(config: &membership::Config) -> anyhow::Error {
     let outcome: Result<std::convert::Infallible> = renewing.await;
     let Err(error) = outcome;
     error
+}
+
+/// Serves the embedded store's metrics while the cluster scrapes them.
+pub fn serve_metrics(components: &mut Supervisor, engine: &Engine, ports: &MetricsPorts) {
+    let (port, engine) = (ports.offer(BuiltIn::Store), engine.downgrade());
+    let page: Handler = Arc::new(move |path| match engine.upgrade().filter(|_| path == "/metrics") {
+        Some(engine) => Answer::metrics(engine.metrics_text()),
+        None => Answer::text(404, "404 page not found\n"),
+    });
+
+    components.keep_running("store-metrics", move |shutdown| {
+        plain::serve(port.listener(None), page.clone(), shutdown).map(Ok)
+    });
 }
 
 /// Adds what to do about damaged files.

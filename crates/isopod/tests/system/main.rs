@@ -46,6 +46,7 @@ mod load_balancers;
 mod machine;
 mod members;
 mod mixed;
+mod monitoring;
 mod moving_in;
 mod network;
 mod nodes;
@@ -232,6 +233,14 @@ const WITHOUT_SERVER: &[Scenario] = &[
         test_clusters::guide::leads_from_kind_to_a_fork_for_each_job,
     ),
     ("outside_programs_test_clusters_run_and_fork_without_root", test_clusters::rootless::run_and_fork),
+    (
+        "monitoring_ports_open_only_for_the_cluster_and_on_request",
+        monitoring::ports_open_only_for_the_cluster_and_on_request,
+    ),
+    (
+        "outside_programs_monitoring_sees_three_servers_and_misses_a_stopped_one",
+        monitoring::prometheus_sees_three_servers_and_misses_a_stopped_one,
+    ),
     ("every_command_has_a_row", every_command::has_a_row),
     ("every_command_acts_on_the_default_cluster", |cluster| every_command::acts_on(cluster, Kind::Default)),
     ("every_command_acts_on_a_named_cluster", |cluster| every_command::acts_on(cluster, Kind::Named)),
@@ -409,6 +418,7 @@ fn downloads(scenario: &str) -> fn() {
         ("outside_programs_real_patroni_", || programs::images::PATRONI.build()),
         ("outside_programs_real_vault_", || programs::images::VAULT.build()),
         ("outside_programs_real_jupyterhub_", || programs::images::JUPYTERHUB.build()),
+        ("outside_programs_monitoring_", || programs::images::PROMETHEUS.build()),
         ("outside_programs_real_prometheus_", || programs::images::PROMETHEUS.build()),
         ("outside_programs_real_traefik_", || programs::images::TRAEFIK.build()),
     ];

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use component::plain::{Answer, Handler};
-use metrics::Samples;
 
 use crate::server::Shared;
 
@@ -13,27 +12,7 @@ pub fn handler(shared: Arc<Shared>, ready: Arc<AtomicBool>) -> Handler {
         "/health" => Answer::text(200, "OK"),
         "/ready" if ready.load(Ordering::Relaxed) => Answer::text(200, "OK"),
         "/ready" => Answer::text(503, "kubernetes"),
-        "/metrics" => Answer::metrics(metrics(&shared)),
+        "/metrics" => Answer::metrics(shared.counts.render(shared.forwarder.cache_counts())),
         _ => Answer::text(404, "404 page not found\n"),
     })
-}
-
-fn metrics(shared: &Shared) -> String {
-    let (counts, mut samples) = (&shared.counts, Samples::default());
-    let mut count = |name, labels: &[(&str, &str)], value: &std::sync::atomic::AtomicU64| {
-        samples.add(name, "counter", labels, value.load(Ordering::Relaxed) as f64);
-    };
-    count("coredns_dns_requests_total", &[], &counts.requests);
-    for (code, value) in [
-        ("NOERROR", &counts.no_error),
-        ("NXDOMAIN", &counts.nx_domain),
-        ("SERVFAIL", &counts.serv_fail),
-        ("OTHER", &counts.other),
-    ] {
-        count("coredns_dns_responses_total", &[("rcode", code)], value);
-    }
-    count("coredns_forward_requests_total", &[], &counts.forwarded);
-    let mut out = String::new();
-    samples.render(&mut out);
-    out
 }

@@ -17,6 +17,7 @@ mod gate;
 mod hosts;
 mod http;
 mod index;
+mod metrics;
 pub mod names;
 mod networks;
 mod outage;
@@ -53,7 +54,8 @@ use crate::following::Following;
 use crate::forward::{Forwarder, Upstreams};
 pub use crate::gate::new_gate;
 use crate::index::Index;
-use crate::server::{Counts, Shared};
+use crate::metrics::Counts;
+use crate::server::Shared;
 pub use crate::settings::{CONFIG_MAP, CUSTOM_CONFIG_MAP, coredns_custom_problems};
 use crate::zone::Zone;
 
@@ -145,9 +147,12 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     let ready = Arc::new(AtomicBool::new(false));
     let mut tasks = JoinSet::new();
     let following = Following::new(&client, shared.clone(), config.listen.clone());
+    let handler = http::handler(shared.clone(), ready.clone());
     if let Some(address) = config.http {
-        let handler = http::handler(shared.clone(), ready.clone());
-        tasks.spawn(plain::serve(plain::bind(address).await?, handler, shutdown.clone()));
+        tasks.spawn(plain::serve(plain::bind(address).await?, handler.clone(), shutdown.clone()));
+    }
+    if let Some(scrapes) = privsep::passed_connections() {
+        tasks.spawn(plain::serve(scrapes, handler, shutdown.clone()));
     }
 
     let synced = async {

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, SystemTime};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant, SystemTime};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::EdnsCode;
@@ -22,6 +22,7 @@ use crate::clients::Clients;
 use crate::forward::{Dnssec, Forwarder, PAYLOAD};
 use crate::hosts::Hosts;
 use crate::index::Index;
+use crate::metrics::{Counts, Exchange};
 use crate::settings::Settings;
 use crate::udp::{Peer, Socket};
 use crate::zone::{Answer, Endpoints, Lookup, Zone};
@@ -49,16 +50,6 @@ pub struct Shared {
     pub forwarder: Forwarder,
     pub turn: AtomicUsize,
     pub counts: Counts,
-}
-
-#[derive(Default)]
-pub struct Counts {
-    pub requests: AtomicU64,
-    pub forwarded: AtomicU64,
-    pub no_error: AtomicU64,
-    pub nx_domain: AtomicU64,
-    pub serv_fail: AtomicU64,
-    pub other: AtomicU64,
 }
 
 /// The result of handling a request locally.
@@ -89,6 +80,15 @@ struct Request {
     dnssec: Dnssec,
     authentic_data: bool,
     size_max: usize,
+    arrival: Arrival,
+}
+
+/// How a request came.
+#[derive(Clone, Copy)]
+struct Arrival {
+    at: Instant,
+    bytes: usize,
+    is_stream: bool,
 }
 
 impl Shared {
@@ -114,42 +114,28 @@ impl Shared {
         reply
     }
 
-    /// Encodes within the client's size limit: drops additional records first, then answers, setting the TC flag so
-    /// that the client retries over TCP.
-    fn encode(&self, request: &Request, mut reply: Message) -> Option<Vec<u8>> {
-        let counter = match reply.metadata.response_code {
-            ResponseCode::NoError => &self.counts.no_error,
-            ResponseCode::NXDomain => &self.counts.nx_domain,
-            ResponseCode::ServFail => &self.counts.serv_fail,
-            _ => &self.counts.other,
-        };
-        counter.fetch_add(1, Ordering::Relaxed);
-        tracing::trace!(client = %request.client, query = ?request.query, code = %reply.metadata.response_code, "answering");
+    /// Encodes and counts a response.
+    fn encode(&self, request: &Request, reply: Message) -> Option<Vec<u8>> {
+        let code = reply.metadata.response_code;
+        tracing::trace!(client = %request.client, query = ?request.query, %code, "answering");
+        let bytes = encode_within(reply, request.size_max)?;
 
-        bound(&mut reply);
-        let mut bytes = reply.to_vec().ok()?;
-        if bytes.len() > request.size_max {
-            reply.edns.iter_mut().for_each(|edns| edns.options_mut().options.clear());
-            reply.additionals.clear();
-            bytes = reply.to_vec().ok()?;
-        }
-        while bytes.len() > request.size_max {
-            reply.metadata.truncation = true;
-            if reply.answers.is_empty() {
-                reply.authorities.clear();
-                return reply.to_vec().ok().filter(|b| b.len() <= request.size_max);
-            }
-            // Shrink proportionally, so that a long response needs few iterations.
-            let keep = reply.answers.len() * request.size_max / bytes.len();
-            reply.answers.truncate(keep.min(reply.answers.len() - 1));
-            bytes = reply.to_vec().ok()?;
-        }
+        self.counts.record(&Exchange {
+            is_stream: request.arrival.is_stream,
+            is_ipv6: request.client.is_ipv6(),
+            record_type: request.query.as_ref().map(|query| query.query_type),
+            wants_signatures: request.dnssec.wants_signatures,
+            code,
+            request_bytes: request.arrival.bytes,
+            response_bytes: bytes.len(),
+            took: request.arrival.at.elapsed(),
+        });
         Some(bytes)
     }
 
     /// Handles a request as far as possible without forwarding it.
     fn first(&self, bytes: &[u8], client: IpAddr, stream: bool) -> First {
-        self.counts.requests.fetch_add(1, Ordering::Relaxed);
+        let arrival = Arrival { at: Instant::now(), bytes: bytes.len(), is_stream: stream };
         let encode =
             |request: &Request, reply| self.encode(request, reply).map_or(First::Nothing, First::Reply);
         let message = match Message::from_vec(bytes) {
@@ -173,6 +159,7 @@ impl Shared {
                     dnssec: Dnssec::default(),
                     authentic_data: false,
                     size_max: 512,
+                    arrival,
                 };
                 return encode(&request, self.reply(&request, ResponseCode::FormErr));
             }
@@ -193,6 +180,7 @@ impl Shared {
                 checking_disabled: message.metadata.checking_disabled,
             },
             authentic_data: message.metadata.authentic_data,
+            arrival,
             size_max: match stream {
                 true => usize::from(u16::MAX),
                 false => edns.map_or(512, |e| usize::from(e.max_payload()).clamp(512, 4096)),
@@ -282,10 +270,10 @@ impl Shared {
     }
 
     /// Forwards the pending query.
-    async fn finish(&self, pending: Pending, stream: bool) -> Option<Vec<u8>> {
+    async fn finish(&self, pending: Pending) -> Option<Vec<u8>> {
         let Pending { request, query, mut records, authoritative } = pending;
         self.counts.forwarded.fetch_add(1, Ordering::Relaxed);
-        let chased = !records.is_empty();
+        let (chased, stream) = (!records.is_empty(), request.arrival.is_stream);
         let chosen = crate::containers::chosen_resolvers(&self.index.read(), request.client);
         let outcome = match chosen {
             Some(resolvers) => self.forwarder.ask_in_turn(&query, resolvers, request.dnssec, stream).await,
@@ -327,6 +315,30 @@ impl Shared {
         };
         self.encode(&request, reply)
     }
+}
+
+/// Encodes within the client's size limit: drops additional records first, then answers, setting the TC flag so that
+/// the client retries over TCP.
+fn encode_within(mut reply: Message, size_max: usize) -> Option<Vec<u8>> {
+    bound(&mut reply);
+    let mut bytes = reply.to_vec().ok()?;
+    if bytes.len() > size_max {
+        reply.edns.iter_mut().for_each(|edns| edns.options_mut().options.clear());
+        reply.additionals.clear();
+        bytes = reply.to_vec().ok()?;
+    }
+    while bytes.len() > size_max {
+        reply.metadata.truncation = true;
+        if reply.answers.is_empty() {
+            reply.authorities.clear();
+            return reply.to_vec().ok().filter(|b| b.len() <= size_max);
+        }
+        // Shrink proportionally, so that a long response needs few iterations.
+        let keep = reply.answers.len() * size_max / bytes.len();
+        reply.answers.truncate(keep.min(reply.answers.len() - 1));
+        bytes = reply.to_vec().ok()?;
+    }
+    Some(bytes)
 }
 
 /// Most clients take the first address, so a cached response must not always begin with the same.
@@ -419,7 +431,7 @@ pub async fn serve_udp(socket: Socket, shared: Arc<Shared>, shutdown: Cancellati
                 }
                 let (shared, socket) = (shared.clone(), socket.clone());
                 by_age.push_back(waiting.spawn(async move {
-                    if let Some(reply) = shared.finish(*pending, false).await {
+                    if let Some(reply) = shared.finish(*pending).await {
                         let _ = socket.send(&reply, &peer).await;
                     }
                 }));
@@ -474,7 +486,7 @@ async fn converse(mut stream: TcpStream, client: IpAddr, shared: Arc<Shared>) ->
         let reply = match shared.first(&request?, client, true) {
             First::Nothing => None,
             First::Reply(reply) => Some(reply),
-            First::Wait(pending) => shared.finish(*pending, true).await,
+            First::Wait(pending) => shared.finish(*pending).await,
         };
         let Some(reply) = reply else { return Ok(()) };
         let mut framed = (reply.len() as u16).to_be_bytes().to_vec();

@@ -27,6 +27,8 @@ pub struct Config {
     pub localhost_node_ports: bool,
     pub healthz_bind_address: Option<SocketAddr>,
     pub metrics_bind_address: Option<SocketAddr>,
+    /// A further port for the metrics, for a proxy that runs inside a server or an agent.
+    pub cluster_metrics: Option<component::scraping::MetricsPort>,
     /// The minimum interval between transactions. The first change after an idle period is never delayed.
     pub min_sync_period: Duration,
     /// Overrides the address from the Node object.
@@ -98,6 +100,7 @@ impl Config {
             localhost_node_ports: true,
             healthz_bind_address: Some(SocketAddr::from(([0, 0, 0, 0], 10256))),
             metrics_bind_address: Some(SocketAddr::from(([127, 0, 0, 1], 10249))),
+            cluster_metrics: None,
             min_sync_period: Duration::from_millis(50),
             node_ip: None,
             conntrack_min: 131_072,

@@ -15,6 +15,7 @@ mod host;
 mod metrics;
 mod model;
 mod node_port_addresses;
+mod programming;
 mod proxier;
 mod ruleset;
 mod table;

@@ -15,6 +15,7 @@ pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 pub const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
 const SLICE_CONTROLLER: &str = "endpointslice-controller.k8s.io";
+const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 /// The `appProtocol` of a port whose endpoints also get what is sent to the cluster IP's undeclared ports.
 const ALL_PORTS: &str = "isopod.io/all-ports";
@@ -210,6 +211,8 @@ pub struct Slice {
     pub family: IpFamily,
     pub ports: Vec<(String, Protocol, u16)>,
     pub endpoints: Vec<Endpoint>,
+    /// When the change happened that has led to this revision.
+    pub triggered: Option<jiff::Timestamp>,
 }
 
 impl Slice {
@@ -255,7 +258,10 @@ impl Slice {
             })
         });
         let ports = ports.collect();
-        Some(Slice { family, ports, endpoints: endpoints.filter(|e| IpFamily::of(e.ip) == family).collect() })
+        let endpoints = endpoints.filter(|e| IpFamily::of(e.ip) == family).collect();
+        let triggered =
+            slice.metadata.annotations.as_ref().and_then(|all| all.get(TRIGGER_TIME)?.parse().ok());
+        Some(Slice { family, ports, endpoints, triggered })
     }
 }
 
@@ -296,7 +302,12 @@ mod tests {
             node_hints: vec![],
         };
         let ports = vec![(String::new(), Protocol::Udp, 53)];
-        let slice = Slice { family: IpFamily::V4, ports, endpoints: vec![endpoint(false), endpoint(true)] };
+        let slice = Slice {
+            family: IpFamily::V4,
+            ports,
+            endpoints: vec![endpoint(false), endpoint(true)],
+            triggered: None,
+        };
         let port = ServicePort {
             name: String::new(),
             protocol: Protocol::Udp,

@@ -11,6 +11,7 @@ use client::{Client, EventRecorder, Informer, SERVICE_INDEX, Selection};
 use component::feature_gates::Component;
 use component::plain;
 use ip_family::IpFamily;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Service as ApiService};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::{Names, SilentNodes};
@@ -29,6 +30,7 @@ use crate::health::{Health, ServiceHealth};
 use crate::host::{ROUTE_LOCALNET, local_ips, set_parameter};
 use crate::metrics::Metrics;
 use crate::model::{HEADLESS_LABEL, SERVICE_NAME_LABEL, Service, Slice, service_reference};
+use crate::programming::Programming;
 use crate::ruleset::{CLUSTER_IPS, Context, Frontend, service_rules};
 use crate::table::{Base, TABLE, Table};
 
@@ -94,9 +96,17 @@ pub async fn run_avoiding(
     let (health, metrics) = (Arc::new(Health::default()), Arc::new(Metrics::default()));
     config.feature_gates.activate(Component::Proxy, &metrics.families)?;
     let mut servers = JoinSet::new();
+    let page = metrics.handler(client.request_metrics().clone());
+    if let Some(port) = &config.cluster_metrics {
+        servers.spawn(plain::serve(
+            port.listener(config.metrics_bind_address),
+            page.clone(),
+            shutdown.clone(),
+        ));
+    }
     for (endpoint, address, handler) in [
         ("healthz", config.healthz_bind_address, health.handler()),
-        ("metrics", config.metrics_bind_address, metrics.handler()),
+        ("metrics", config.metrics_bind_address, page),
     ] {
         if let Some(address) = address {
             // Keep proxying even if the port is in use.
@@ -169,6 +179,7 @@ pub async fn run_avoiding(
         dirty,
         health,
         metrics,
+        programming: Programming::new(Timestamp::now()),
         service_health,
     };
 
@@ -242,6 +253,7 @@ struct Proxier {
     events: EventRecorder,
     health: Arc<Health>,
     metrics: Arc<Metrics>,
+    programming: Programming,
     service_health: ServiceHealth,
 }
 
@@ -295,7 +307,7 @@ impl Proxier {
 
     /// Sends the rules of the changed Services to the kernel.
     async fn sync(&mut self) {
-        let begin = Instant::now();
+        let (begin, slices_revision) = (Instant::now(), self.slices.revision());
 
         // A change of this node, or of the set of silent nodes, can affect every Service.
         let node_changed = self.dirty.node.swap(false, Ordering::AcqRel) && self.sync_node();
@@ -320,10 +332,17 @@ impl Proxier {
             }
         }
 
+        self.programming.noted_up_to(slices_revision);
+
         // Apply the changes of each IP family together.
         let mut all_applied = true;
         for (family, script) in FAMILIES.into_iter().zip(scripts) {
-            all_applied &= self.apply(family, &script, begin).await;
+            let is_applied = self.apply(family, &script, begin).await;
+            if is_applied {
+                let times = self.programming.applied(family, Timestamp::now());
+                times.for_each(|took| self.metrics.programmed(family, took));
+            }
+            all_applied &= is_applied;
         }
         self.forget_stale_flows().await;
         if all_applied {
@@ -335,7 +354,7 @@ impl Proxier {
     }
 
     /// Reads the Services with these `keys` and their EndpointSlices from the informers' caches.
-    fn decode(&self, keys: &[String]) -> Vec<Change> {
+    fn decode(&mut self, keys: &[String]) -> Vec<Change> {
         let decode = |key: &String| {
             let service = self.services.get_key(key).and_then(|o| Service::decode(&o));
             let state = service.map(|service| {
@@ -343,8 +362,12 @@ impl Proxier {
                 let node = &self.config.node_name;
                 // The index is shared within the process and includes slices that are not proxied.
                 let slices = slices.iter().filter(|slice| slice.attributes.label(HEADLESS_LABEL).is_none());
-                let slices = slices.filter_map(|s| Slice::decode(s, node, &self.avoided)).collect();
-                (service, slices)
+                let slices = slices.filter_map(|object| {
+                    let slice = Slice::decode(object, node, &self.avoided)?;
+                    self.programming.note(|| object.key(), object.resource_version, &slice);
+                    Some(slice)
+                });
+                (service, slices.collect())
             });
             (key.clone(), state)
         };
@@ -413,7 +436,7 @@ impl Proxier {
             Ok(Applied::Nothing) => true,
             Ok(applied) => {
                 let full = applied == Applied::Whole;
-                self.metrics.synced(begin.elapsed(), full);
+                self.metrics.synced(family, begin.elapsed(), full);
                 tracing::debug!(
                     family = family.name(),
                     full,

@@ -224,6 +224,8 @@ pub struct Config {
     /// Whether the kubelet's client certificate is renewed before it expires. The program that runs the kubelet does
     /// the renewing.
     pub rotate_certificates: bool,
+    /// The file with that certificate, for the metrics.
+    pub client_certificate: Option<PathBuf>,
     /// Whether the kubelet's serving certificate is requested from the cluster.
     pub server_tls_bootstrap: bool,
     /// The address at which `/healthz` is served over plain HTTP. `None` disables it.
@@ -392,6 +394,7 @@ impl Config {
             crash_loop_first: CRASH_LOOP_FIRST,
             crash_loop_max: CRASH_LOOP_MAX,
             on_runtime_ready: None,
+            client_certificate: None,
             node_metrics: ::metrics::Families::default(),
             image_source: None,
             namespace_reader: None,

@@ -100,6 +100,8 @@ pub use plugins::host_view;
 pub use resources::{devices, dra, pod_resources};
 pub use runtime::pod_logs;
 pub use server::pods_api;
+
+pub use self::metrics::KubeletCertificate;
 pub use volume_copy::worker as copy_worker;
 
 use crate::host::tasks::Tasks;

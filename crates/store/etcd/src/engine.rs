@@ -9,18 +9,15 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use storage::{
-    Error, Event, EventBatch, KeyRange, LeaseId, RangeRequest, RangeResponse, Revision, Store, WatchStream,
-    WriteOutcome, WriteRequest,
-};
+use storage::{Error, Event, EventBatch, KeyRange, LeaseId, RangeResponse, Revision, WatchStream};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::command::Command;
+use crate::counters::Metrics;
 use crate::disk::Disk;
 use crate::durations::Durations;
 use crate::files::{Files, without_value};
@@ -148,6 +145,7 @@ impl Engine {
             syncs: Durations::default(),
             commits: Durations::default(),
             counts: Counts::default(),
+            metrics: Arc::default(),
             state: RwLock::new(state),
             files,
             disk,
@@ -173,7 +171,7 @@ impl Engine {
             .unwrap_or_else(|| Error::Unavailable("the store has stopped".into()))
     }
 
-    async fn propose(&self, command: Command) -> Result<Applied, Error> {
+    pub(crate) async fn propose(&self, command: Command) -> Result<Applied, Error> {
         self.admit(&command).await?;
         self.propose_admitted(command).await
     }
@@ -639,6 +637,10 @@ impl Engine {
         Snapshot::new(self.shared.clone())
     }
 
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.shared.metrics
+    }
+
     /// The latencies of syncing and of applying batches.
     pub fn durations(&self) -> (&Durations, &Durations) {
         (&self.shared.syncs, &self.shared.commits)
@@ -686,7 +688,7 @@ fn waker(messages: mpsc::WeakSender<Message>) -> Box<dyn Fn() + Send + Sync> {
     })
 }
 
-fn unexpected(applied: &Applied) -> Error {
+pub(crate) fn unexpected(applied: &Applied) -> Error {
     Error::Unavailable(format!("a command was answered with {applied:?}"))
 }
 
@@ -742,79 +744,5 @@ impl Watcher {
             self.next.store(batch.revision + 1, Ordering::Relaxed);
         }
         Some(batch)
-    }
-}
-
-#[async_trait]
-impl Store for Engine {
-    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
-        let query = Query {
-            limit: request.limit,
-            revision: request.revision,
-            keys_only: request.keys_only,
-            count_only: request.count_only,
-            ..Query::new(request.range)
-        };
-        // Past revisions are immutable.
-        if request.revision.is_some_and(|revision| revision <= self.current_revision()) {
-            return self.query_here(&query).await;
-        }
-        self.query(&query).await
-    }
-
-    async fn write(&self, request: WriteRequest) -> Result<WriteOutcome, Error> {
-        let command =
-            Command::Write { key: request.key, expect: request.expect, change: request.change.into() };
-        match self.propose(command).await? {
-            Applied::Written { revision } => Ok(WriteOutcome::Written { revision }),
-            Applied::Unmet { current, revision } => {
-                let current = current.map(|record| self.shared.files.key_value(&record)).transpose()?;
-                Ok(WriteOutcome::Unmet { current, revision })
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn watch(&self, range: KeyRange, from: Revision) -> Result<WatchStream, Error> {
-        let compacted = self.shared.state.read().compacted();
-        if from != 0 && from <= compacted {
-            return Err(Error::Compacted { compacted });
-        }
-        let events = self.watch_ranges(vec![range], from, false);
-        Ok(Box::pin(futures::StreamExt::map(events, |batch| {
-            batch.map_err(|error| match error {
-                Error::Compacted { .. } => Error::TooSlow,
-                error => error,
-            })
-        })))
-    }
-
-    async fn revision(&self) -> Result<Revision, Error> {
-        self.linearize().await?;
-        Ok(self.current_revision())
-    }
-
-    async fn compact(&self, revision: Revision) -> Result<(), Error> {
-        self.compact_to(revision, false).await
-    }
-
-    async fn lease_grant(&self, ttl_seconds: i64) -> Result<LeaseId, Error> {
-        Ok(self.grant(0, ttl_seconds).await?.id)
-    }
-
-    async fn lease_keep_alive(&self, lease: LeaseId) -> Result<(), Error> {
-        self.renew(lease).await.map(drop)
-    }
-
-    async fn lease_revoke(&self, lease: LeaseId) -> Result<(), Error> {
-        self.revoke(lease).await
-    }
-
-    async fn size_bytes(&self) -> Result<u64, Error> {
-        Ok(self.size().bytes)
-    }
-
-    async fn check_health(&self) -> Result<(), Error> {
-        self.fault().await.map_or(Ok(()), Err)
     }
 }

@@ -33,6 +33,7 @@ use storage::{Error, Revision};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+pub(crate) use self::room::spare_bytes;
 use crate::checkpoint::{self, Position};
 use crate::cleaner::{self, Cleaned};
 use crate::command::{Command, Writer};

@@ -9,6 +9,7 @@ use storage::{Error, Revision};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::counters::Metrics;
 use crate::disk::Disk;
 use crate::durations::Durations;
 use crate::files::Files;
@@ -48,6 +49,7 @@ pub(crate) struct Shared {
     pub syncs: Durations,
     pub commits: Durations,
     pub counts: Counts,
+    pub metrics: Arc<Metrics>,
     pub options: Options,
     /// The version of the meta keys.
     pub meta_version: AtomicU64,

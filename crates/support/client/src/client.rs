@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 use crate::cert_reload::{self, ReloadingConnection};
 use crate::follower::SharedSource;
 use crate::{
-    Api, ClientError, EventRecorder, Informer, Informers, RawInformer, RemoteSource, Resource, Selection,
-    WatchSource, WriteSink,
+    Api, ClientError, EventRecorder, Informer, Informers, RawInformer, RemoteSource, RequestMetrics,
+    Resource, Selection, WatchSource, WriteSink,
 };
 
 /// The retry interval for discovering whether a kind is served.
@@ -41,6 +41,7 @@ pub struct Client {
     informers: Informers,
     user_agent: Arc<str>,
     writes: Arc<dyn WriteSink>,
+    requests: Arc<RequestMetrics>,
 }
 
 impl Client {
@@ -56,12 +57,22 @@ impl Client {
             source,
             informers,
             user_agent: user_agent.into().into(),
+            requests: RequestMetrics::of_process().clone(),
         }
     }
 
     /// Replaces the transport of [`Client::write`] and of events by a cheaper one to the same server, with the same identity.
     pub fn with_write_sink(self, writes: Arc<dyn WriteSink>) -> Client {
         Client { writes, ..self }
+    }
+
+    /// For a transport that counts into `requests`, and not into those of the process.
+    pub fn with_request_metrics(self, requests: Arc<RequestMetrics>) -> Client {
+        Client { requests, ..self }
+    }
+
+    pub fn request_metrics(&self) -> &Arc<RequestMetrics> {
+        &self.requests
     }
 
     /// Sends a request and discards the object in the response.

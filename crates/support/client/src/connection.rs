@@ -108,6 +108,7 @@ fn outbound_config(
 
 async fn send(client: Multiplexer, request: Request<Body>) -> Result<Response<ResponseBody>, BoxError> {
     let write = crate::LoggedWrite::begin(&request);
+    let counted = crate::RequestMetrics::of_process().begin(&request);
     let (head, body) = request.into_parts();
     let in_memory = body.try_clone();
     let body = match in_memory {
@@ -115,7 +116,9 @@ async fn send(client: Multiplexer, request: Request<Body>) -> Result<Response<Re
         None => outbound::Body::stream(body),
     };
 
-    let response = client.send(Request::from_parts(head, body)).await?;
+    let response = client.send(Request::from_parts(head, body)).await;
+    counted.finish(response.as_ref().ok().map(Response::status));
+    let response = response?;
     write.finish(response.status());
     Ok(response)
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use client::LeaderElection;
 
+use crate::scraping::MetricsPort;
 use crate::{accepted_flags, delegated, tls};
 
 /// Parses a flag's value in Go's syntax for durations.
@@ -103,6 +104,8 @@ pub struct Serving {
     pub callers: delegated::Settings,
     /// Whether the component keeps running if the address is in use, for example by another server on this machine.
     pub optional: bool,
+    /// A further port, for a component that runs inside a server.
+    pub for_cluster: Option<MetricsPort>,
 }
 
 impl ServingFlags {
@@ -131,6 +134,7 @@ impl ServingFlags {
             open_paths: self.authorization_always_allow_paths.clone(),
             callers,
             optional: false,
+            for_cluster: None,
         })
     }
 }

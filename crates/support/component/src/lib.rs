@@ -13,6 +13,7 @@ pub mod feature_gates;
 pub mod flags;
 pub mod inotify;
 pub mod plain;
+pub mod scraping;
 pub mod server;
 mod supervisor;
 pub mod tls;

@@ -1,4 +1,4 @@
-//! Health and metrics over plain HTTP, for addresses that only the machine itself or a load balancer reaches.
+//! Health and metrics over plain HTTP, for addresses that only the machine, the cluster or a load balancer reaches.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use http::{HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::Full;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
-use transport::accept::Connections;
+use transport::accept::{Connections, Listener};
 use transport::http1;
 
 const CONNECTIONS_MAX: usize = 32;
@@ -68,7 +68,11 @@ pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Serves until `shutdown`.
-pub async fn serve(listener: TcpListener, handler: Handler, shutdown: CancellationToken) {
+pub async fn serve(
+    listener: impl Listener<Stream = TcpStream>,
+    handler: Handler,
+    shutdown: CancellationToken,
+) {
     let serve = |stream| answer(stream, handler.clone()).boxed();
     let name = "a port for health or metrics";
     Connections::new(CONNECTIONS_MAX).serve(listener, name, &shutdown, Duration::ZERO, serve).await;

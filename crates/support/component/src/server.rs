@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use client::Client;
+use client::{Client, RequestMetrics};
 use futures::FutureExt as _;
+use futures::future::OptionFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use k8s_openapi::api::authorization::v1::{NonResourceAttributes, SubjectAccessReviewSpec};
 use metrics::{Families, Process};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
@@ -43,10 +45,11 @@ pub struct Diagnostics {
 pub type Page = Arc<dyn Fn() -> String + Send + Sync>;
 
 impl Diagnostics {
-    fn metrics(&self) -> String {
+    fn metrics(&self, requests: &RequestMetrics) -> String {
         (self.refresh)();
         let mut out = String::with_capacity(16 << 10);
         self.families.render(&mut out);
+        requests.render(&mut out);
         Process::default().render(&mut out);
         metrics::FamilyWriter::new(
             &mut out,
@@ -61,6 +64,7 @@ impl Diagnostics {
 
 struct Server {
     diagnostics: Diagnostics,
+    requests: Arc<RequestMetrics>,
     callers: Delegated,
     open_paths: Vec<String>,
 }
@@ -142,7 +146,7 @@ impl Server {
         }
         match path.trim_end_matches('/') {
             "/healthz" | "/livez" | "/readyz" => answer(StatusCode::OK, TEXT, "ok"),
-            "/metrics" => scraped(self.diagnostics.metrics()),
+            "/metrics" => scraped(self.diagnostics.metrics(&self.requests)),
             "/configz" => {
                 answer(StatusCode::OK, "application/json", self.diagnostics.configuration.to_string())
             }
@@ -186,13 +190,20 @@ pub async fn serve(
 ) -> Result<()> {
     let listener = transport::socket::listen(serving.address).and_then(TcpListener::from_std);
     let listener = listener.with_context(|| format!("cannot listen on {}", serving.address))?;
+    let requests = client.request_metrics().clone();
     let callers = Delegated::new(client, serving.callers, serving.tls.client_ca.clone());
-    let mut tls = Tls::new(serving.tls)?;
-    let server = Arc::new(Server { diagnostics, callers, open_paths: serving.open_paths });
+    let tls = Mutex::new(Tls::new(serving.tls)?);
+    let server = Arc::new(Server { diagnostics, requests, callers, open_paths: serving.open_paths });
 
-    let serve = |stream| connection(server.clone(), tls.acceptor().accept(stream)).boxed();
-    let name = format!("the health and metrics port {}", serving.address);
-    Connections::new(CONNECTIONS_MAX).serve(listener, &name, &shutdown, Duration::ZERO, serve).await;
+    let serve = |stream| connection(server.clone(), tls.lock().acceptor().accept(stream)).boxed();
+    let name = format!("the health and metrics port {}", serving.address.port());
+    let own = Connections::new(CONNECTIONS_MAX).serve(listener, &name, &shutdown, Duration::ZERO, serve);
+    let for_cluster = serving.for_cluster.map(|port| {
+        let listener = port.listener(Some(serving.address));
+        Connections::new(CONNECTIONS_MAX).serve(listener, &name, &shutdown, Duration::ZERO, serve)
+    });
+
+    tokio::join!(own, OptionFuture::from(for_cluster));
     Ok(())
 }
 

@@ -15,9 +15,10 @@ use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::Event;
 use nix::unistd::{dup2_stderr, dup2_stdout};
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, UdpSocket, UnixListener, UnixStream};
+use tokio::net::{TcpListener, TcpStream, UdpSocket, UnixListener, UnixStream};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
+use transport::accept::Listener;
 
 use crate::directory::is_tied;
 use crate::gate::WatchId;
@@ -25,7 +26,7 @@ use crate::messages::{ToChild, ToParent, Watch};
 use crate::outbox::Outbox;
 use crate::roll_call;
 use crate::silence;
-use crate::sockets::{Port, WeakSocket};
+use crate::sockets::{PASSED_MAX, Port, WeakSocket};
 use crate::wire::{self, Reader, Writer};
 
 /// How often a child without a parent checks whether the file that it is tied to was deleted or replaced. Short, since
@@ -51,6 +52,7 @@ struct State {
     last_watch: WatchId,
     wanted: Vec<(Port, oneshot::Sender<io::Result<OwnedFd>>)>,
     held: Vec<WeakSocket>,
+    passed: Option<mpsc::Sender<OwnedFd>>,
     serving: bool,
 }
 
@@ -114,6 +116,24 @@ pub async fn listen_tcp(address: SocketAddr) -> io::Result<TcpListener> {
 
 pub async fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket(Port { address, is_udp: true }).await?.into())
+}
+
+/// The connections that the parent hands over with [`crate::Keeper::pass`]. `None` in a process that is not confined.
+pub fn passed_connections() -> Option<impl Listener<Stream = TcpStream>> {
+    let (sender, receiver) = mpsc::channel(PASSED_MAX);
+    LINK.get()?.0.lock().passed = Some(sender);
+    Some(Passed(receiver.into()))
+}
+
+struct Passed(tokio::sync::Mutex<mpsc::Receiver<OwnedFd>>);
+
+impl Listener for Passed {
+    type Stream = TcpStream;
+
+    async fn next(&self) -> io::Result<TcpStream> {
+        let connection = self.0.lock().await.recv().await.ok_or(io::ErrorKind::BrokenPipe)?;
+        TcpStream::from_std(connection.into())
+    }
 }
 
 /// Says that this process has all the sockets that it needs, and answers at them. The one that it replaces then drains.
@@ -210,6 +230,12 @@ impl Link {
                     let is_serving = || LINK.get().is_some_and(|link| link.0.lock().serving);
                     // Ends with this parent.
                     erased::spawn(roll_call::answer_checks(stream, is_serving));
+                }
+                ToChild::Connection => {
+                    // The connection is closed if this process has no descriptor or no room for it.
+                    if let (Ok(connection), Some(passed)) = (descriptor, &self.0.lock().passed) {
+                        let _ = passed.try_send(connection);
+                    }
                 }
                 ToChild::LogFilter(filter) => logging::set(filter.parse().map_err(io::Error::other)?),
                 ToChild::SilentNodes(names) => drop(silence::VERDICT.send_replace(Arc::new(names))),

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{EventRecorder, WatchSource};
+use futures::future::BoxFuture;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use parking_lot::Mutex;
 use tokio::process::Command;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use crate::directory::{self, Directory};
 use crate::error::{Error, doing};
@@ -23,7 +24,7 @@ use crate::gate::Gate;
 use crate::output;
 use crate::session::{self, Greeted, Parent, SOCKETS_MAX, Session, Sockets};
 use crate::silence::NodeNames;
-use crate::sockets::Port;
+use crate::sockets::{PASSED_MAX, Port};
 use crate::watchdog::{Health, Watchdog};
 
 /// This program, even after an upgrade has replaced its file.
@@ -52,11 +53,16 @@ pub struct Keeper {
     sockets: Mutex<Sockets>,
     listening: watch::Sender<Option<bool>>,
     watchdog: Watchdog,
+    to_pass: mpsc::Sender<OwnedFd>,
+    passing: tokio::sync::Mutex<mpsc::Receiver<OwnedFd>>,
 }
 
 impl Keeper {
     pub fn new(directory: Directory, role: Role) -> Keeper {
+        let (to_pass, passing) = mpsc::channel(PASSED_MAX);
         Keeper {
+            to_pass,
+            passing: passing.into(),
             directory,
             role,
             sockets: Mutex::default(),
@@ -68,6 +74,11 @@ impl Keeper {
     /// Whether a child serves at all ports of its role. `None` until one has tried to open them.
     pub fn listening(&self) -> watch::Receiver<Option<bool>> {
         self.listening.subscribe()
+    }
+
+    /// Hands a connection to the child's [`crate::passed_connections`]. It is closed if too many wait already.
+    pub fn pass(&self, connection: std::net::TcpStream) {
+        let _ = self.to_pass.try_send(connection.into());
     }
 
     /// Keeps `health` up to date, and kills a child that hangs. It runs beside all calls of [`Keeper::run`].
@@ -199,6 +210,10 @@ impl Parent for Keeper {
 
     fn silent_nodes(&self) -> watch::Receiver<NodeNames> {
         self.role.silent_nodes.clone()
+    }
+
+    fn next_connection(&self) -> BoxFuture<'_, Option<OwnedFd>> {
+        Box::pin(async { self.passing.lock().await.recv().await })
     }
 
     fn bind(&self, port: Port) -> io::Result<OwnedFd> {

@@ -37,7 +37,7 @@ mod tcp_info;
 mod watchdog;
 mod wire;
 
-pub use child::{bind_udp, connect, listen_tcp, serving};
+pub use child::{bind_udp, connect, listen_tcp, passed_connections, serving};
 pub use confine::confine;
 pub use directory::Directory;
 pub use error::Error;

@@ -51,6 +51,8 @@ pub enum ToChild {
     Errors,
     /// With the socket at which the parent's checks arrive. Each gets an [`Answer`].
     Checks,
+    /// With a client's connection, which the parent has accepted.
+    Connection,
     /// The parent's log filter, at the start of a session and after each change.
     LogFilter(String),
     /// The nodes that do not answer the parent's probes.

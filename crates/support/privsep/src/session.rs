@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use client::{EventRecorder, EventType, Resource, Selection, SourceEvent, WatchSource};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use k8s_openapi::api::core::v1::ObjectReference;
 use serde_json::Value;
@@ -34,6 +35,8 @@ pub trait Parent: Sync {
     fn events(&self) -> &EventRecorder;
     fn silent_nodes(&self) -> tokio::sync::watch::Receiver<NodeNames>;
     fn bind(&self, port: Port) -> io::Result<OwnedFd>;
+    /// Waits for a connection that the child is to serve. Nothing is lost if the call is cancelled.
+    fn next_connection(&self) -> BoxFuture<'_, Option<OwnedFd>>;
 }
 
 /// A connection to a child of any release, whose greeting was read.
@@ -134,6 +137,10 @@ impl<'a> Session<'a> {
                     }
                 }
                 Some((watch, event)) = self.watches.next() => self.gate.pass(watch, event),
+                Some(connection) = self.parent.next_connection() => {
+                    self.writer.send(&ToChild::Connection, Some(connection)).await?;
+                    continue;
+                }
                 Ok(()) = self.log_filter.changed() => {
                     let filter = self.log_filter.borrow_and_update().to_string();
                     self.writer.send(&ToChild::LogFilter(filter), None).await?;

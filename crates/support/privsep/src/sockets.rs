@@ -10,6 +10,8 @@ use socket2::{Domain, SockRef, Socket, Type};
 
 /// Connections that may wait to be accepted, as they do while a child is restarted.
 const BACKLOG: i32 = 4096;
+/// Connections that the parent has accepted for the child, and that may wait in either process.
+pub const PASSED_MAX: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Port {

@@ -2,6 +2,7 @@
 
 mod plan;
 mod topology;
+pub(crate) mod trigger_time;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,7 +18,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::Context;
-use crate::support::decoding;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 use crate::support::expectations::revision;
 use crate::support::pacing;
@@ -25,6 +25,7 @@ use crate::support::pod_view::views;
 use crate::support::pods;
 use crate::support::services::{ServiceSelectors, find_service, selector};
 use crate::support::workers::run_workers;
+use crate::support::{built_in, decoding};
 use topology::Capacities;
 
 /// The value of the [`MANAGED_BY`] label on the slices that this controller manages.
@@ -105,6 +106,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             c.balanced.lock().iter().for_each(|service| q.add(service.clone()));
         }
     });
+    built_in::follow(&ctx, queue.clone());
     controller.nodes.synced().await;
 
     let q = queue.clone();
@@ -151,6 +153,7 @@ impl Controller {
         if service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses) != Some(true) {
             pods.retain(|pod| !pod.is_scheduled() || self.nodes.get("", &pod.spec.node_name).is_some());
         }
+        pods.extend(built_in::stand_ins(&self.nodes, &service));
         self.queue.throttle(key.to_owned(), pacing::pause(pods.len()));
 
         let zone = |node: &str| {
@@ -170,7 +173,8 @@ impl Controller {
         slices.retain(|slice| !slice.attributes.deleting);
         let slices: Vec<EndpointSlice> =
             slices.iter().filter_map(|slice| self.slices.decode_without_managed_fields(slice)).collect();
-        let plan = plan::plan(&service, &pods, &slices, max, &shares, zone);
+        let mut plan = plan::plan(&service, &pods, &slices, max, &shares, zone);
+        trigger_time::annotate(plan.create.iter_mut().chain(&mut plan.update), &service, &pods, &slices);
         tracing::debug!(
             selected_pods = pods.len(),
             ready_pods = pods.iter().filter(|pod| pod.is_ready()).count(),

@@ -180,7 +180,7 @@ fn endpoint(
         node_name: node,
         zone,
         hints,
-        target_ref: Some(pod.reference()),
+        target_ref: pod.reference(),
         deprecated_topology: None,
     })
 }

@@ -1,5 +1,6 @@
 //! Code shared by several controllers.
 
+pub(crate) mod built_in;
 pub(crate) mod dates;
 pub(crate) mod decoding;
 pub(crate) mod deletion;

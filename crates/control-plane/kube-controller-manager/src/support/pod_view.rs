@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use apimachinery::object::Encoded;
 use client::RawInformer;
+use component::scraping::{self, BuiltIn};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{NodeSelector, ObjectReference, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -172,6 +173,34 @@ pub(crate) fn views(informer: &RawInformer, pods: &[Arc<Encoded>]) -> Vec<Arc<Po
 }
 
 impl PodView {
+    /// Stands in for a component that runs inside Isopod on `node`. It has no name, because no such pod exists.
+    pub(crate) fn of_built_in<'a>(
+        component: BuiltIn,
+        node: &str,
+        addresses: impl Iterator<Item = &'a str>,
+        is_ready: bool,
+    ) -> PodView {
+        let port = Port {
+            name: scraping::PORT_NAME.into(),
+            container_port: component.port().into(),
+            ..Port::default()
+        };
+        let container = Container { ports: [port].into(), ..Container::default() };
+
+        // Like a pod, it has one address of each IP family.
+        let addresses: Vec<&str> = addresses.collect();
+        let first = |is_ipv6| addresses.iter().find(|address| address.contains(':') == is_ipv6);
+        let pod_ips =
+            [false, true].into_iter().filter_map(first).map(|ip| Ip { ip: (*ip).to_owned() }).collect();
+
+        let ready = if is_ready { Readiness::Ready { since: None } } else { Readiness::Unready };
+        PodView {
+            metadata: Meta::default(),
+            spec: Spec { node_name: node.to_owned(), containers: [container].into(), ..Spec::default() },
+            status: Status { pod_ips, ready, ..Status::default() },
+        }
+    }
+
     pub(crate) fn is_deleting(&self) -> bool {
         self.metadata.deletion_timestamp
     }
@@ -277,15 +306,15 @@ impl PodView {
         (!spec.hostname.is_empty() && &*spec.subdomain == service).then_some(&*spec.hostname)
     }
 
-    /// How an endpoint names this pod.
-    pub(crate) fn reference(&self) -> ObjectReference {
-        ObjectReference {
+    /// How an endpoint names this pod. `None` for the stand-in of a built-in component.
+    pub(crate) fn reference(&self) -> Option<ObjectReference> {
+        (!self.metadata.name.is_empty()).then(|| ObjectReference {
             kind: Some("Pod".to_owned()),
             namespace: Some(self.metadata.namespace.clone()),
             name: Some(self.metadata.name.clone()),
             uid: Some(self.metadata.uid.clone()),
             ..ObjectReference::default()
-        }
+        })
     }
 
     /// Those of a Service's ports that this pod has, sorted.

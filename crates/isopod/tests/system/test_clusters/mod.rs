@@ -23,15 +23,15 @@ mount --make-rshared /
 "#;
 
 /// A machine on which a test types commands as root.
-struct Host<'a> {
+pub struct Host<'a> {
     cluster: &'a Cluster,
     /// The working directory of the commands.
-    directory: PathBuf,
+    pub directory: PathBuf,
     interfaces: Vec<String>,
 }
 
 impl Host<'_> {
-    fn new(cluster: &Cluster) -> Host<'_> {
+    pub fn new(cluster: &Cluster) -> Host<'_> {
         let host =
             Host { cluster, directory: cluster.directory.clone(), interfaces: cluster.machine.interfaces() };
         output(host.command(PREPARE).env("ISOPOD", crate::sandbox::isopod()));
@@ -48,7 +48,7 @@ impl Host<'_> {
         shell
     }
 
-    fn run(&self, script: &str) -> String {
+    pub fn run(&self, script: &str) -> String {
         println!("$ {script}");
         output(&mut self.command(script)).trim().to_owned()
     }
@@ -61,18 +61,18 @@ impl Host<'_> {
 
     /// Waits until `script` succeeds and prints `expected`.
     #[track_caller]
-    fn awaits(&self, script: &str, expected: &str) {
+    pub fn awaits(&self, script: &str, expected: &str) {
         let prints = || try_output(&mut self.command(script)).is_ok_and(|printed| printed.trim() == expected);
         until(&format!("{expected:?} from {script}"), || prints().then_some(()));
     }
 
     /// Runs `script` with the kubeconfig of the cluster `name`.
-    fn on(&self, name: &str, script: &str) -> String {
+    pub fn on(&self, name: &str, script: &str) -> String {
         self.run(&format!("export KUBECONFIG=/etc/isopod/{name}.yaml; {script}"))
     }
 
     /// Starts the cluster `name` with the application of `site.yaml`.
-    fn start_site(&self, name: &str, flags: &str) {
+    pub fn start_site(&self, name: &str, flags: &str) {
         std::fs::write(self.directory.join("site.yaml"), include_str!("site.yaml")).unwrap();
         self.run(&format!("isopod up --name {name} {flags}"));
         self.on(name, "isopod images import $IMAGES/busybox.tar; kubectl apply -f site.yaml");

@@ -21,6 +21,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use crate::metrics::{ByOutcome, CacheCounts};
 use crate::relayed;
 use crate::resolver::Resolver;
 use failures::Failures;
@@ -70,12 +71,21 @@ struct Cached {
     until: Instant,
 }
 
+fn count(counts: &mut ByOutcome, reply: &Message) {
+    match reply.answers.is_empty() {
+        true => counts.denial += 1,
+        false => counts.success += 1,
+    }
+}
+
 pub struct Forwarder {
     upstreams: Upstreams,
     /// This server's addresses, excluded to avoid a forwarding loop.
     own: Vec<SocketAddr>,
     known: Mutex<Option<Known>>,
     cache: Mutex<HashMap<CacheKey, Cached>>,
+    /// Without `entries`, which are counted when they are asked for.
+    cache_counts: Mutex<CacheCounts>,
     /// The resolvers that are being probed, and whether they have missed a probe.
     suspects: Arc<Mutex<HashMap<SocketAddr, bool>>>,
     random: RandomState,
@@ -93,6 +103,7 @@ impl Forwarder {
             own,
             known: Mutex::default(),
             cache: Mutex::default(),
+            cache_counts: Mutex::default(),
             suspects: Arc::default(),
             random: RandomState::new(),
             tls: TlsClient::new(outbound::Trust::System),
@@ -131,9 +142,11 @@ impl Forwarder {
         tcp: bool,
     ) -> Result<Message, ResponseCode> {
         if let Some(reply) = self.cached_response(query, dnssec) {
+            count(&mut self.cache_counts.lock().hits, &reply);
             return Ok(reply);
         }
 
+        self.cache_counts.lock().misses += 1;
         let reply = self.ask_in_turn(query, self.resolvers(resolvers), dnssec, tcp).await?;
         self.remember(query, dnssec, &reply);
         Ok(reply)
@@ -261,6 +274,12 @@ impl Forwarder {
             }
             suspects.lock().remove(&upstream);
         });
+    }
+
+    pub fn cache_counts(&self) -> CacheCounts {
+        let mut counts = *self.cache_counts.lock();
+        self.cache.lock().values().for_each(|cached| count(&mut counts.entries, &cached.reply));
+        counts
     }
 
     /// Empties the cache, whose responses may be from resolvers that are no longer asked.

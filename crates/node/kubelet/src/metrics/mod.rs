@@ -1,5 +1,6 @@
 //! The kubelet's metrics, under upstream's names.
 
+mod certificates;
 mod resize;
 
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant};
 use ::metrics::{Families, Family};
 use serde_json::Value;
 
+pub use self::certificates::KubeletCertificate;
 pub use self::resize::GaugeGuard;
 use self::resize::ResizeMetrics;
 use crate::model::spec::Kind;
@@ -138,6 +140,7 @@ pub struct Metrics {
     terminated_containers: Arc<Family>,
     pod_starts: Arc<Family>,
     worker: Arc<Family>,
+    listings: Arc<Family>,
     storage: Arc<Family>,
     evictions: Arc<Family>,
     requests: Arc<Family>,
@@ -193,6 +196,12 @@ impl Default for Metrics {
                 "[ALPHA] Seconds between the kubelet receiving a pod and its Running phase.",
                 &[],
                 START_BOUNDS,
+            ),
+            listings: f.histogram(
+                "kubelet_pleg_relist_duration_seconds",
+                "[ALPHA] Seconds to read one pod's containers from the runtime, after an event.",
+                &[],
+                DEFAULT_BOUNDS,
             ),
             worker: f.histogram(
                 "kubelet_pod_worker_duration_seconds",
@@ -292,6 +301,10 @@ impl Metrics {
         if old["phase"] != "Running" && new["phase"] == "Running" {
             self.pod_starts.took(&[], seen_since.elapsed());
         }
+    }
+
+    pub fn listed_containers(&self, took: Duration) {
+        self.listings.took(&[], took);
     }
 
     pub fn worked(&self, first: bool, took: Duration) {

@@ -15,6 +15,8 @@ pub struct Mounted {
     pub relabel: bool,
     /// The path holds data, so it must not be created if it is missing.
     pub must_exist: bool,
+    /// A directory of the `local-path` provisioner, which shares its file system.
+    pub is_local_path: bool,
     /// The volume plugin, for metrics.
     pub plugin: String,
     /// The name of its PersistentVolume, if it has one.
@@ -31,6 +33,7 @@ impl Mounted {
             relabel: true,
             persistent_volume: None,
             must_exist: false,
+            is_local_path: false,
             plugin: String::new(),
         }
     }

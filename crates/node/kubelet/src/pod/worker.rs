@@ -268,8 +268,11 @@ impl Worker {
 
         let deps = self.context.deps.clone();
         let waiting = self.context.handle.progress.begin(Work::Runtime(OBSERVING.into()));
-        let mut observed =
-            self.observer.observe(&deps.cri, &deps.node.host_ips(), &self.context.handle.uid).await?;
+        let began = std::time::Instant::now();
+        let observed =
+            self.observer.observe(&deps.cri, &deps.node.host_ips(), &self.context.handle.uid).await;
+        deps.metrics.listed_containers(began.elapsed());
+        let mut observed = observed?;
         drop(waiting);
         self.handle().progress.succeeded(OBSERVING);
 

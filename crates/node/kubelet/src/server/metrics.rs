@@ -8,6 +8,8 @@ use jiff::Timestamp;
 
 use super::Dependencies;
 use super::stats::{self, Outcome};
+use crate::config::Config;
+use crate::metrics::KubeletCertificate;
 use crate::model::spec;
 use crate::resources::cgroup_stats;
 use crate::runtime::stats::value;
@@ -62,28 +64,40 @@ pub async fn own(deps: &Dependencies) -> String {
         }
     }
     gauge("kubernetes_build_info", apimachinery::version::BUILD_INFO, 1);
+    certificates(&deps.config, &mut samples);
     claims(deps, &mut samples).await;
     let mut out = String::with_capacity(16 << 10);
     samples.render(&mut out);
     deps.config.feature_gates.publish(&deps.metrics.families);
     deps.metrics.families.render(&mut out);
     deps.config.node_metrics.render(&mut out);
+    deps.client.request_metrics().render(&mut out);
     Process::default().render(&mut out);
     out
+}
+
+fn certificates(config: &Config, samples: &mut Samples) {
+    if let Some(file) = &config.client_certificate {
+        KubeletCertificate::Client.sample(file, Timestamp::now(), samples);
+    }
+    if let Some((file, _)) = &config.tls {
+        KubeletCertificate::Serving.sample(file, Timestamp::now(), samples);
+    }
 }
 
 async fn claims(deps: &Dependencies, samples: &mut Samples) {
     stats::prefetch_volumes(deps).await;
     let mut seen = HashSet::new();
     for handle in deps.pods.list() {
-        for volume in stats::volumes(deps, &handle, true).await {
-            let Some(claim) =
-                volume.claim.filter(|claim| seen.insert((handle.namespace.clone(), claim.clone())))
-            else {
+        for (claim, mounted) in stats::claims(&handle) {
+            if !seen.insert((handle.namespace.clone(), claim.clone())) {
+                continue;
+            }
+            let Some(usage) = deps.volumes.usages.of_claim(&deps.volumes.csi, &mounted).await else {
                 continue;
             };
+
             let labels = [("namespace", &*handle.namespace), ("persistentvolumeclaim", &*claim)];
-            let usage = volume.usage;
             for (name, value) in [
                 ("kubelet_volume_stats_capacity_bytes", usage.capacity),
                 ("kubelet_volume_stats_available_bytes", usage.available),

@@ -1,11 +1,13 @@
 //! Resource usage of the node, pods and containers.
 
+use std::collections::BTreeMap;
 use std::fs;
 
 use http::{Response, StatusCode};
 
 use super::{Body, Dependencies, text};
 use crate::host::machine::memory_info;
+use crate::model::mounted::Mounted;
 use crate::model::pods::PodHandle;
 use crate::model::spec;
 use crate::runtime::layer_sizes::SHORT_WAIT;
@@ -114,8 +116,18 @@ pub async fn prefetch_volumes(deps: &Dependencies) {
     deps.volumes.usages.prefetch(&deps.volumes.csi, &all).await;
 }
 
-/// The pod's volumes whose usage is known, optionally only those backed by claims.
-pub async fn volumes(deps: &Dependencies, handle: &PodHandle, claims_only: bool) -> Vec<Volume> {
+/// The pod's volumes that are set up from claims, by the claims' names.
+pub fn claims(handle: &PodHandle) -> BTreeMap<String, Mounted> {
+    let mounted = handle.volumes();
+    let Some(pod) = handle.decode() else { return BTreeMap::new() };
+    let volumes = spec::spec(&pod).volumes.iter().flatten();
+    volumes
+        .filter_map(|volume| Some((claim_of(&handle.name, volume)?, mounted.get(&volume.name)?.clone())))
+        .collect()
+}
+
+/// The pod's volumes whose usage is known.
+pub async fn volumes(deps: &Dependencies, handle: &PodHandle) -> Vec<Volume> {
     let (mounted, mut out) = (handle.volumes(), Vec::new());
     if mounted.is_empty() {
         return out;
@@ -124,9 +136,6 @@ pub async fn volumes(deps: &Dependencies, handle: &PodHandle, claims_only: bool)
     for volume in spec::spec(&pod).volumes.iter().flatten() {
         let Some(mounted) = mounted.get(&volume.name) else { continue };
         let claim = claim_of(&handle.name, volume);
-        if claims_only && claim.is_none() {
-            continue;
-        }
         let Some(usage) = deps.volumes.usages.of(&deps.volumes.csi, mounted).await else { continue };
         out.push(Volume { name: volume.name.clone(), claim, usage });
     }

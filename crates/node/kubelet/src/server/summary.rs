@@ -50,8 +50,7 @@ pub async fn get(deps: &Arc<Dependencies>, only_cpu_and_memory: bool) -> Outcome
         else {
             continue;
         };
-        let volumes =
-            if only_cpu_and_memory { Vec::new() } else { stats::volumes(deps, &handle, false).await };
+        let volumes = if only_cpu_and_memory { Vec::new() } else { stats::volumes(deps, &handle).await };
         pods.push(Measured { handle, pod, containers, volumes });
     }
     let summary = Summary { deps: deps.clone(), now: Timestamp::now().to_string(), only_cpu_and_memory };

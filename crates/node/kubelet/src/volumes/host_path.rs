@@ -69,7 +69,7 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
         if is_local_path {
             // The directory must exist whatever the type says: a stored volume may have `DirectoryOrCreate`.
             let path = local_path::locate_own(&setup.deps.volume_roots, &self.source.path).await?;
-            return Ok(Mounted { must_exist: true, ..set_up(path, "Directory").await? });
+            return Ok(Mounted { must_exist: true, is_local_path, ..set_up(path, "Directory").await? });
         }
         set_up(PathBuf::from(&self.source.path), self.source.type_.as_deref().unwrap_or_default()).await
     }

@@ -58,7 +58,8 @@ impl VolumeType for Persistent<'_, LocalVolumeSource> {
             setup.report_failed_expansion(name, &error);
         }
         let relabel = !is_claimed_read_only(setup.pod, self.volume);
-        Ok(Mounted { relabel, ..Mounted::new(path, false) }.measured(Measure::FileSystem))
+        let is_local_path = local_path::is_provisioned(self.volume);
+        Ok(Mounted { relabel, is_local_path, ..Mounted::new(path, false) }.measured(Measure::FileSystem))
     }
 
     async fn set_up_device(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {

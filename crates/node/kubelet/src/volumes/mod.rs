@@ -8,6 +8,7 @@ pub mod csi;
 #[cfg(test)]
 mod csi_tests;
 mod dependencies;
+mod directory_sizes;
 mod disk;
 pub mod empty_dir;
 pub mod failure;

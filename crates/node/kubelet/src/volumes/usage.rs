@@ -11,6 +11,8 @@ use parking_lot::Mutex;
 
 use super::counts::Counts;
 use super::csi::{Csi, volumes as csi};
+use super::directory_sizes::{DirectorySizes, Size};
+use crate::host::bounded;
 pub use crate::host::files::disk_usage as files;
 use crate::model::mounted::{Measure, Mounted};
 
@@ -60,6 +62,7 @@ struct Known {
 pub struct Usages {
     known: Arc<Mutex<HashMap<PathBuf, Known>>>,
     counts: Arc<Counts>,
+    directory_sizes: DirectorySizes,
 }
 
 impl Usages {
@@ -87,6 +90,33 @@ impl Usages {
             }
             Measure::FileSystem => self.read(path, Usage::of_file_system).await,
         }
+    }
+
+    /// As [`Usages::of`], but a `local-path` volume uses only what its own files take. Its capacity is that and the
+    /// free space, because dashboards show the difference as used.
+    pub async fn of_claim(&self, drivers: &Arc<Csi>, mounted: &Mounted) -> Option<Usage> {
+        if !mounted.is_local_path {
+            return self.of(drivers, mounted).await;
+        }
+        let Space { free_bytes, free_inodes, .. } = bounded::call(&mounted.path, Space::of).await.ok()?;
+
+        // With the final slash, a volume that is a link to another disk is counted there.
+        let (counts, directory) = (self.counts.clone(), mounted.path.join(""));
+        let count = move || {
+            let (bytes, inodes) = counts.of(&directory);
+            Size { bytes, inodes }
+        };
+        let Size { bytes, inodes } = self.directory_sizes.of(&mounted.path, count).await?;
+
+        Some(Usage {
+            available: free_bytes,
+            capacity: bytes + free_bytes,
+            used: bytes,
+            inodes_free: free_inodes,
+            // A file system without a limit, such as Btrfs, reports no inodes at all.
+            inodes: if free_inodes == 0 { 0 } else { inodes + free_inodes },
+            inodes_used: inodes,
+        })
     }
 
     /// Measures these volumes at the same time, so that storage which hangs is waited for only once. Volumes whose files
@@ -169,6 +199,22 @@ mod tests {
         assert_eq!(files(&root.join("missing")), (0, 0));
         let usage = Usage::of_files(&root, &Counts::default()).unwrap();
         assert!(usage.used == bytes && usage.capacity > usage.available, "{usage:?}");
+    }
+
+    #[tokio::test]
+    async fn a_local_path_claim_uses_only_what_its_own_files_take() {
+        let node = crate::volumes::sync_tests::Node::new();
+        let volume = tempfile::tempdir().unwrap();
+        std::fs::write(volume.path().join("file"), vec![1; 9000]).unwrap();
+        let mounted = Mounted { is_local_path: true, ..Mounted::new(volume.path().into(), false) };
+        let mounted = mounted.measured(Measure::FileSystem);
+
+        let measure = async || node.deps.usages.of_claim(&node.deps.csi, &mounted).await;
+        fixtures::Wait::seconds(60).until("the first count", async || measure().await.is_some()).await;
+
+        let usage = measure().await.unwrap();
+        assert_eq!((usage.used, usage.inodes_used), files(volume.path()));
+        assert_eq!(usage.capacity - usage.available, usage.used);
     }
 
     #[test]

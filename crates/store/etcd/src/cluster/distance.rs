@@ -51,5 +51,6 @@ impl Engine {
             }
         }
         self.shared.round_trips.set(member, Some(fastest));
+        self.metrics().peers.round_trip(member, fastest);
     }
 }

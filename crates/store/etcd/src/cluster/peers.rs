@@ -8,6 +8,7 @@
 //! Both lines say `sums`. Only 0.7.0 reads that, and without it neither sends nor expects the CRC-32.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -302,7 +303,9 @@ impl Peers {
         match wanted.as_str() {
             // Raft messages.
             "letters" => {
+                let received = open()?.metrics().peers.bytes_from(from);
                 while let Some(mut bytes) = read_frame(&mut stream).await? {
+                    received.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                     if !strip_sum(&mut bytes) {
                         tracing::warn!(
                             member = format!("{from:x}"),
@@ -416,10 +419,14 @@ impl Peers {
                     tracing::info!(member = format!("{member:x}"), "connected to a member");
                     delays.reset();
                     reached = true;
+                    let sent = self
+                        .engine()
+                        .map(|engine| engine.metrics().peers.bytes_to(member))
+                        .unwrap_or_default();
                     let goes_on = tokio::select! {
                         () = self.shutdown.cancelled() => false,
-                        goes_on = Peers::carry(urgent, &mut queues.urgent) => goes_on,
-                        goes_on = Peers::carry(bulk, &mut queues.bulk) => goes_on,
+                        goes_on = Peers::carry(urgent, &mut queues.urgent, &sent) => goes_on,
+                        goes_on = Peers::carry(bulk, &mut queues.bulk, &sent) => goes_on,
                     };
                     if !goes_on {
                         return;
@@ -437,6 +444,7 @@ impl Peers {
                 }
             }
             let Some(engine) = self.engine() else { return };
+            engine.metrics().peers.failed_to_reach(member);
             engine.unreachable(member).await;
             if !engine.members().is_empty() && !engine.members().iter().any(|record| record.id == member) {
                 self.links.lock().remove(&member);
@@ -453,7 +461,11 @@ impl Peers {
     }
 
     /// Writes messages until the connection breaks; false when there will be no more.
-    async fn carry(mut stream: Connection, messages: &mut mpsc::Receiver<RaftMessage>) -> bool {
+    async fn carry(
+        mut stream: Connection,
+        messages: &mut mpsc::Receiver<RaftMessage>,
+        sent: &AtomicU64,
+    ) -> bool {
         let mut buffer = Vec::new();
         loop {
             let message = tokio::select! {
@@ -473,6 +485,7 @@ impl Peers {
             if write_frame(&mut stream, &buffer).await.is_err() {
                 return true;
             }
+            sent.fetch_add(buffer.len() as u64, Ordering::Relaxed);
             if buffer.capacity() > 4 * WRITE_BYTES {
                 buffer = Vec::new();
             }

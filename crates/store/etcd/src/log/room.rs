@@ -80,11 +80,15 @@ fn unit(segment_bytes: u64) -> u64 {
     (segment_bytes / 64).max(1)
 }
 
+/// The free bytes that the store may use.
+pub(crate) fn spare_bytes(space: Space) -> u64 {
+    space.free_bytes.saturating_sub(space.bytes / UNTOUCHED_PART)
+}
+
 /// The most waste that a store may keep. A disk that is nearly full anyway still allows a little, for watchers.
 fn waste_allowed(space: Space, segment_bytes: u64) -> u64 {
-    let spare = space.free_bytes.saturating_sub(space.bytes / UNTOUCHED_PART);
     let little = (space.free_bytes / 8).clamp(unit(segment_bytes), (segment_bytes / 2).max(1));
-    (spare / 2).max(little)
+    (spare_bytes(space) / 2).max(little)
 }
 
 impl Log {

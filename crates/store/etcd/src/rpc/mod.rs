@@ -14,7 +14,7 @@ pub mod kv;
 pub mod lease;
 pub mod lock;
 pub mod maintenance;
-pub mod metrics;
+mod metrics;
 pub mod service;
 pub mod validate;
 pub mod watch;
@@ -33,6 +33,7 @@ use tonic::Status;
 use crate::Engine;
 use crate::auth::{Auth, Identity};
 use crate::cluster::{Replication, Role};
+use crate::counters::Metrics;
 pub use crate::failure;
 pub use crate::version::{CLUSTER_VERSION, VERSION};
 use feed::Feed;
@@ -78,7 +79,7 @@ pub struct Member {
     pub feed: Arc<Feed>,
     pub header: Header,
     pub limits: Limits,
-    pub metrics: metrics::Metrics,
+    pub metrics: Arc<Metrics>,
     /// The scratch directory for outgoing snapshots.
     pub directory: PathBuf,
     pub identity: Mutex<cluster::Identity>,
@@ -117,7 +118,7 @@ impl Member {
             feed: Feed::new(engine.clone()),
             header,
             limits,
-            metrics: metrics::Metrics::default(),
+            metrics: engine.metrics().clone(),
             directory,
             identity: Mutex::new(identity),
             replication: OnceLock::new(),
