@@ -10,15 +10,24 @@ use tokio::task::JoinHandle;
 use crate::node_programs::isopod_on;
 use crate::plan::{self, Plan};
 use crate::programs::run;
-use crate::{keeper, kubeconfig, list, machines, network, registry, shared_registries, template};
+use crate::{keeper, kubeconfig, list, machines, network, registry, shared_registries, template, tied};
 
 /// How [`down`] stops the cluster.
 #[derive(Clone, Copy)]
 pub struct DownOptions {
     /// Whether to delete the cluster's state too, including the pods' volumes.
     pub purge: bool,
-    /// Whether to kill the pods at once, without their grace periods.
-    pub force: bool,
+    pub pods: PodStop,
+}
+
+/// How a node's pods are stopped.
+#[derive(Clone, Copy, PartialEq)]
+pub enum PodStop {
+    /// At once, without their grace periods.
+    Kill,
+    Graceful,
+    /// Gracefully, and the next run of each container has the files of this one.
+    KeepingFiles,
 }
 
 /// Stops the cluster and removes its machines and their network; with `purge` also its state and the file `kubeconfig`,
@@ -26,8 +35,8 @@ pub struct DownOptions {
 pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Result<()> {
     // Nothing needs to be left in order where nothing is kept.
     let is_lost = plan.is_lost();
-    if !is_lost && !(options.purge && options.force) {
-        shut_down(plan, &plan.numbers().collect::<Vec<_>>(), options.force).await?;
+    if !is_lost && !(options.purge && options.pods == PodStop::Kill) {
+        shut_down(plan, &plan.numbers().collect::<Vec<_>>(), options.pods).await?;
     }
 
     keeper::stop(plan).await?;
@@ -35,7 +44,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Resul
     futures::future::try_join_all(plan.numbers().map(|number| machines::switch_off(plan, number))).await?;
     plan.namespace_dir().remove()?;
     host::node_cleanup::remove_cgroups(&plan.cgroup_root);
-    for name in ["nodes", plan::FILE] {
+    for name in ["nodes", tied::COMMAND_DIRECTORY, plan::FILE] {
         let path = plan.run_dir.join(name);
         mounts::remove_tree(&path).with_context(|| format!("delete {}", path.display()))?;
     }
@@ -80,7 +89,7 @@ fn delete_state(plan: &Plan) -> Result<()> {
 /// Switches these machines off. Unless `is_abrupt`, their pods get their grace periods first.
 pub async fn stop_nodes(plan: &Plan, numbers: &[u8], is_abrupt: bool) -> Result<()> {
     if !is_abrupt {
-        shut_down(plan, numbers, false).await?;
+        shut_down(plan, numbers, PodStop::Graceful).await?;
     }
     futures::future::try_join_all(numbers.iter().map(|number| machines::switch_off(plan, *number))).await?;
 
@@ -100,16 +109,22 @@ pub fn disconnect(plan: &Plan, numbers: &[u8]) -> Result<()> {
 }
 
 /// Runs `isopod down` on those of the machines that are on.
-async fn shut_down(plan: &Plan, numbers: &[u8], force: bool) -> Result<()> {
+async fn shut_down(plan: &Plan, numbers: &[u8], pods: PodStop) -> Result<()> {
+    let flag = match pods {
+        PodStop::Kill => Some("--force"),
+        PodStop::Graceful => None,
+        PodStop::KeepingFiles => Some("--keep-container-files"),
+    };
+
     let mut stops = Vec::new();
     // The servers' stops are started last, so that agents log no connection errors.
     for &number in numbers.iter().rev().filter(|number| plan.machine(**number).is_some()) {
         let mut command = isopod_on(plan, number, "down")?;
-        command.arg("--yes").args(force.then_some("--force"));
+        command.arg("--yes").args(flag);
         stops.push((plan.name(number), erased::spawn_blocking(move || run(&mut command))));
     }
 
-    if !force && !stops.is_empty() {
+    if pods != PodStop::Kill && !stops.is_empty() {
         print_line!("stopping {}; pods get their grace periods", terminal::count(stops.len(), "node"));
     }
     wait_for_stops(stops).await

@@ -155,7 +155,7 @@ fn forward_ports(plan: &Plan, held: &[std::net::TcpListener]) -> Result<JoinSet<
 fn serve_registry(plan: &Plan, user: Option<u32>) -> Result<JoinSet<()>> {
     let mut servers = JoinSet::new();
     let Some(port) = plan.registry_port else { return Ok(servers) };
-    let registry = Arc::new(Registry::open(plan.data_dir.join(registry::DIRECTORY))?);
+    let registry = Arc::new(Registry::open(plan.data_dir.join(registry::DIRECTORY), plan.clone())?);
     let listen = |port: u16| Ok(transport::socket::listen(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?);
 
     let of_host: Result<_> = listen(port);

@@ -41,7 +41,7 @@ mod user;
 mod view;
 
 pub use config::{Config, Flags};
-pub use down::{DownOptions, disconnect, down, stop_nodes};
+pub use down::{DownOptions, PodStop, disconnect, down, stop_nodes};
 pub use machines::command_on;
 pub use plan::Plan;
 pub use up::{Start, create_fork, up};

@@ -23,6 +23,11 @@ pub(crate) fn base() -> PathBuf {
     }
 }
 
+/// As [`base`], for root.
+pub(crate) fn base_of_system() -> &'static Path {
+    Path::new(OF_SYSTEM)
+}
+
 fn directory() -> PathBuf {
     base().join(CLUSTERS)
 }

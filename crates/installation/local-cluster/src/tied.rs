@@ -18,6 +18,9 @@ use serde::{Deserialize, Serialize};
 use crate::list;
 use crate::programs::{process_ids, run};
 
+/// In the cluster's run directory: the files that belong to the command.
+pub const COMMAND_DIRECTORY: &str = "command";
+
 /// The cluster that a tie names.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -64,8 +67,18 @@ impl Tie {
     }
 
     /// Removes the cluster.
-    pub fn end(mut self) -> Result<()> {
+    pub fn end(self) -> Result<()> {
         remove(&self.path)?;
+        self.stop_waiting()
+    }
+
+    /// Lets the cluster outlast this process.
+    pub fn release(self) -> Result<()> {
+        std::fs::remove_file(&self.path)?;
+        self.stop_waiting()
+    }
+
+    fn stop_waiting(mut self) -> Result<()> {
         self.waiting.kill()?;
         self.waiting.wait()?;
         Ok(())
@@ -108,15 +121,14 @@ pub fn enclosing() -> Result<Option<Cluster>> {
     Ok(nearest.map(|nearest| clusters.swap_remove(nearest)))
 }
 
-/// The name of a command's fork whose template had its registry at `port`.
-pub(crate) fn heir_of_registry(port: u16) -> Result<Option<String>> {
+/// The forks of running commands whose templates had their registry at `port`.
+pub(crate) fn heirs_of_registry(port: u16) -> Result<Vec<Cluster>> {
+    let mut heirs = Vec::new();
     for cluster in held(&directory())? {
         let plan = list::with_data_dir(&cluster.data_dir)?;
-        if plan.is_some_and(|plan| plan.former_registry_ports.contains(&port)) {
-            return Ok(Some(cluster.name));
-        }
+        heirs.extend(plan.is_some_and(|plan| plan.former_registry_ports.contains(&port)).then_some(cluster));
     }
-    Ok(None)
+    Ok(heirs)
 }
 
 /// The process `pid` and its descendants, but not those that have detached themselves.

@@ -1,5 +1,6 @@
 //! The user who has run the command, also through sudo.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -15,6 +16,15 @@ pub fn user() -> Result<User> {
         user.dir = home.into();
     }
     Ok(user)
+}
+
+/// As [`hand_over`], but only for a file in one of the user's own directories. The user could replace it there anyway.
+pub fn hand_over_if_in_own_directory(file: &Path) -> Result<()> {
+    let directory = std::path::absolute(file)?.with_file_name("");
+    match super::installation::is_under_sudo() && directory.metadata()?.uid() == user()?.uid.as_raw() {
+        true => hand_over(file),
+        false => Ok(()),
+    }
 }
 
 /// Under sudo, makes the user the owner of a file or a tree that the command has written.

@@ -8,7 +8,8 @@ use anyhow::{Context, Result, bail, ensure};
 use health::impact::{Facts, Impact};
 use host::run_dir::{self, NodeRecord, Record};
 use host::{departure, forwarding, node_cleanup, node_lock, privileges, process, purge, unit};
-use kubelet::runtime::drain::{Progress, drain_node};
+use kubelet::runtime::drain::{Progress, drain_node, drain_node_keeping_files};
+use local_cluster::PodStop;
 use node::usual_paths::UsualPaths;
 use terminal::{Consent, note, print_line};
 
@@ -34,8 +35,21 @@ pub struct Options {
     /// Kill pods at once, without preStop hooks and grace periods
     #[arg(long)]
     pub force: bool,
+    /// Give the containers their files again at the next start, on a node whose cluster is saved as a template
+    #[arg(long, hide = true, conflicts_with_all = ["force", "purge"])]
+    pub keep_container_files: bool,
     #[command(flatten)]
     pub consent: Consent,
+}
+
+impl Options {
+    fn pod_stop(self) -> PodStop {
+        match (self.force, self.keep_container_files) {
+            (true, _) => PodStop::Kill,
+            (false, true) => PodStop::KeepingFiles,
+            (false, false) => PodStop::Graceful,
+        }
+    }
 }
 
 /// Runs `isopod down`: shows what will stop or be deleted, asks for consent, and acts. It does not ask if there is no
@@ -99,7 +113,7 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     let consent = Consent { yes: options.consent.yes || teardown.is_harmless(), ..options.consent };
     let act = async || match &local.plan {
         Some(plan) => {
-            let options = local_cluster::DownOptions { purge: options.purge, force: options.force };
+            let options = local_cluster::DownOptions { purge: options.purge, pods: options.pod_stop() };
             local_cluster::down(plan, &paths.kubeconfig, options).await?;
             if options.purge
                 && let Err(error) = kubeconfig::remove_merged(|url| plan.serves(url))
@@ -173,7 +187,7 @@ async fn end_machine(
     role: &Role,
     options: Options,
 ) -> Result<()> {
-    let Options { purge, force, .. } = options;
+    let purge = options.purge;
     let data_dir = record.map_or(&paths.data_dir, |record| &record.data_dir).clone();
 
     if let Some(pid) = run_dir::server(&paths.run_dir)
@@ -192,7 +206,7 @@ async fn end_machine(
         Some(record) => {
             record.remove_api_vip();
             if let Some(node) = &record.node {
-                end_node(node, &record.data_dir, &paths.run_dir, force).await?;
+                end_node(node, &record.data_dir, &paths.run_dir, options.pod_stop()).await?;
             } else {
                 remove_stand_in(&record.data_dir)?;
             }
@@ -296,8 +310,9 @@ fn print_drain_progress(progress: Progress) {
 }
 
 /// Stops a node's pods, and its containerd unless the runtime is external. Then removes the node's mounts and cgroups,
-/// and its network unless another Isopod node runs on this machine. With `force`, the pods get no grace period.
-async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: bool) -> Result<()> {
+/// and its network unless another Isopod node runs on this machine.
+async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, pods: PodStop) -> Result<()> {
+    let force = pods == PodStop::Kill;
     let config = kubelet::Config::new(&node.name, data_dir, run_dir);
     let warn_ungraceful =
         |error: &dyn std::fmt::Display| note!("isopod: pods cannot be stopped gracefully: {error:#}");
@@ -305,7 +320,11 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
         None => {
             let runtime = &config.containerd;
             runtime.revive().await.unwrap_or_else(|error| warn_ungraceful(&error));
-            if !force && kubelet::runtime::containerd::answers(&runtime.endpoint()).await {
+            if pods == PodStop::KeepingFiles {
+                drain_node_keeping_files(&runtime.endpoint(), &config.root_dir, print_drain_progress)
+                    .await
+                    .context("keep the containers' files")?;
+            } else if !force && kubelet::runtime::containerd::answers(&runtime.endpoint()).await {
                 drain_node(&runtime.endpoint(), &config.root_dir, |_| true, print_drain_progress)
                     .await
                     .unwrap_or_else(|error| warn_ungraceful(&error));
@@ -406,7 +425,7 @@ mod tests {
     #[test]
     fn only_a_purge_succeeds_without_its_cluster() {
         let succeeds = |cause: &'static str, purge: bool| {
-            let options = Options { purge, force: false, consent: Consent::YES };
+            let options = Options { purge, force: false, keep_container_files: false, consent: Consent::YES };
             without_cluster(Outage::new(cause, "", ""), options).is_ok()
         };
 
@@ -426,9 +445,12 @@ mod tests {
         node::kubelet_certificate(&pki::Pki::open(&paths.data_dir.join("pki")).unwrap(), "one", &[]).unwrap();
         let naming = |name: &str| BTreeMap::from([("node-name".to_owned(), vec![name.to_owned()])]);
 
-        let error = run(&installation, Options { purge: true, force: true, consent: Consent::YES })
-            .await
-            .unwrap_err();
+        let error = run(
+            &installation,
+            Options { purge: true, force: true, keep_container_files: false, consent: Consent::YES },
+        )
+        .await
+        .unwrap_err();
         assert!(error.to_string().contains("--node-name two"), "{error}");
         check_node_name(&naming("one"), &own_names(None, &paths.data_dir)).unwrap();
     }

@@ -232,6 +232,10 @@ const WITHOUT_SERVER: &[Scenario] = &[
         "outside_programs_guide_leads_from_kind_to_a_fork_for_each_job",
         test_clusters::guide::leads_from_kind_to_a_fork_for_each_job,
     ),
+    (
+        "test_clusters_containers_files_are_saved_and_a_pushed_build_replaces_the_templates",
+        test_clusters::container_files::are_saved_and_a_pushed_build_replaces_the_templates,
+    ),
     ("outside_programs_test_clusters_run_and_fork_without_root", test_clusters::rootless::run_and_fork),
     (
         "monitoring_ports_open_only_for_the_cluster_and_on_request",

@@ -20,7 +20,10 @@ use tokio::task::JoinSet;
 use tokio_util::io::ReaderStream;
 
 use super::access::Access;
+use super::node_copies;
+use super::pusher::Connection;
 use super::store::{Digest, Name, Store};
+use crate::plan::Plan;
 
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 const CHUNK_BYTES: usize = 1 << 18;
@@ -104,17 +107,17 @@ fn final_digest(request: &Request<Incoming>) -> Result<Option<Digest>, Refusal> 
 struct Caller {
     is_admitted: bool,
     access: Access,
-    /// The port to which it has connected.
-    port: u16,
+    connection: Connection,
 }
 
 pub struct Registry {
     store: Arc<Store>,
+    plan: Plan,
 }
 
 impl Registry {
-    pub fn open(directory: PathBuf) -> io::Result<Registry> {
-        Ok(Registry { store: Arc::new(Store::open(directory)?) })
+    pub fn open(directory: PathBuf, plan: Plan) -> io::Result<Registry> {
+        Ok(Registry { store: Arc::new(Store::open(directory)?), plan })
     }
 
     /// Serves the clients of `listener` until the future is dropped.
@@ -132,10 +135,11 @@ impl Registry {
 
             let _ = stream.set_nodelay(true);
             let Ok(own) = stream.local_addr() else { continue };
+            let connection = Connection { peer, own };
             let caller = Arc::new(Caller {
-                is_admitted: access.admits(peer, own),
+                is_admitted: access.admits(connection),
                 access: access.clone(),
-                port: own.port(),
+                connection,
             });
             let registry = self.clone();
             connections.spawn(transport::http1::serve(stream, transport::http1::options(), move |request| {
@@ -159,7 +163,7 @@ impl Registry {
 
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let is_read = method == Method::GET || method == Method::HEAD;
-        if !is_read && let Some(why) = caller.access.refusal_of_pushes(caller.port) {
+        if !is_read && let Some(why) = caller.access.refusal_of_pushes(caller.connection) {
             return Err(Refusal::new(StatusCode::FORBIDDEN, "DENIED", why));
         }
 
@@ -245,6 +249,8 @@ impl Registry {
         self.store.put_manifest(&digest, &media_type, &content)?;
         if let Some(tag) = tag {
             self.store.put_tag(&name, &tag, &digest)?;
+            let forgotten = node_copies::forget(&self.plan, repository, reference).await;
+            forgotten.map_err(|error| io::Error::other(format!("{error:#}")))?;
         }
         created(&format!("/v2/{repository}/manifests/{digest}"), &digest)
     }

@@ -5,6 +5,8 @@
 
 mod access;
 mod api;
+mod node_copies;
+mod pusher;
 mod store;
 #[cfg(test)]
 mod tests;

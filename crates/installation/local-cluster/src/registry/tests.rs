@@ -22,7 +22,10 @@ impl Served {
         let access = Access::Administrators { user: Some(nix::unistd::geteuid().as_raw()), kubeconfig: None };
 
         let mut server = JoinSet::new();
-        server.spawn(Arc::new(Registry::open(directory.path().join("r")).unwrap()).serve(listener, access));
+        server.spawn(
+            Arc::new(Registry::open(directory.path().join("r"), Default::default()).unwrap())
+                .serve(listener, access),
+        );
         Served { address, _server: server, _directory: directory }
     }
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use cri::writable_layers::KEPT_MARKER;
 
 use super::{DESCRIPTION, Description, FORMAT, Held, Notes, Template, directory, layer, read_description};
 use crate::files::{CHANGES, LOG_LINKS, POD_LOGS, VOLUMES, WORK};
@@ -142,7 +143,7 @@ impl Template {
 }
 
 /// Saves the directory `from`, if it exists, at the relative path `place` in a template. The entries of its
-/// subdirectories `immutable` go below `shared`.
+/// subdirectories `immutable` go below `shared`, except for the layers that containers go on writing to.
 fn save_directory(
     from: &Path,
     template: &Path,
@@ -157,7 +158,13 @@ fn save_directory(
     let left_out: Vec<PathBuf> = left_out.iter().chain(immutable).map(|name| from.join(name)).collect();
     copy_without(from, &template.join(place), &left_out)?;
     for name in immutable {
-        share(&mounts::entries(&from.join(name))?, &template.join("shared").join(place).join(name))?;
+        let is_changing = |entry: &PathBuf| entry.join(KEPT_MARKER).exists();
+        let (changing, fixed): (Vec<_>, Vec<_>) =
+            mounts::entries(&from.join(name))?.into_iter().partition(is_changing);
+        share(&fixed, &template.join("shared").join(place).join(name))?;
+        if !changing.is_empty() {
+            copy(&changing, &template.join(place).join(name))?;
+        }
     }
     Ok(())
 }
@@ -229,13 +236,17 @@ fn link_each(shared: &Path, directory: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
+
     use super::*;
 
     #[test]
     fn immutable_files_are_shared_through_every_generation_and_the_others_are_copied() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
-        for file in ["node/store/blobs/a/file", "node/store/index", "node/log"] {
+        for file in
+            ["node/store/blobs/a/file", "node/store/blobs/b/isopod-kept", "node/store/index", "node/log"]
+        {
             fs::create_dir_all(path(file).parent().unwrap()).unwrap();
             fs::write(path(file), file).unwrap();
         }
@@ -256,5 +267,8 @@ mod tests {
         assert!(!mounts::is_same_file(&path("node/store/index"), &path("second/n/store/index")));
         assert_eq!(fs::read_to_string(path("second/n/store/index")).unwrap(), "node/store/index");
         assert!(!path("second/n/log").exists());
+
+        let kept = ["node/store/blobs/b", "fork/n/store/blobs/b", "second/n/store/blobs/b"];
+        assert!(kept.map(|layer| path(layer).join(KEPT_MARKER).metadata().unwrap().nlink()) == [1; 3]);
     }
 }

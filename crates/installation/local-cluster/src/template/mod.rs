@@ -30,6 +30,7 @@ use crate::config::Flags;
 use crate::{list, rootless};
 
 const DESCRIPTION: &str = "template.json";
+const NAMES: &str = "template-names";
 const FORMAT: u32 = 1;
 const ID_LENGTH: usize = 20;
 
@@ -134,7 +135,7 @@ fn directory() -> PathBuf {
 
 /// The directory with a file for each name, which holds the template's ID.
 fn names_directory() -> PathBuf {
-    list::base().join("template-names")
+    list::base().join(NAMES)
 }
 
 fn is_name(text: &str) -> bool {
@@ -160,7 +161,16 @@ pub fn id_of(name: &str) -> Result<Option<String>> {
 
 /// The names of all templates.
 pub fn names() -> Result<Vec<String>> {
-    let files = mounts::entries(&names_directory())?;
+    names_in(&names_directory())
+}
+
+/// The names of root's templates, which every user may read.
+pub fn names_of_system() -> Result<Vec<String>> {
+    names_in(&list::base_of_system().join(NAMES))
+}
+
+fn names_in(directory: &Path) -> Result<Vec<String>> {
+    let files = mounts::entries(directory)?;
     let names = files.iter().filter_map(|file| file.file_name()?.to_str()).filter(|name| is_name(name));
     let mut names: Vec<String> = names.map(str::to_owned).collect();
     names.sort();

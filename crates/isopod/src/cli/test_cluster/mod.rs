@@ -17,10 +17,11 @@ use local_cluster::{Plan, Start};
 use node::readiness::client_of;
 use terminal::{note, print_line};
 
+use super::background::own_command;
 use super::installation::{Installation, Local};
 use super::new_settings::refuse_new_settings;
 use super::server::preflight;
-use super::{Command, node_check, up};
+use super::{Command, caller, node_check, up};
 use crate::settings::saved::{keep_flags, keep_flags_quietly, lasting};
 use crate::settings::{Flags, Reader, ServerFlags, Settings, configuration, secret_flags};
 
@@ -35,6 +36,9 @@ pub struct UpOptions {
     /// With a command: export the logs of the nodes and pods to DIRECTORY/CLUSTER-NAME at the end
     #[arg(long, value_name = "DIRECTORY", requires = "tied_command")]
     pub export_logs: Option<PathBuf>,
+    /// With a command: keep the cluster if its start or the command fails
+    #[arg(long, requires = "tied_command")]
+    pub keep_on_failure: bool,
     /// Start the server on a node of a test cluster, whose own isopod up checks the pods and prints the outcome
     #[arg(long, hide = true)]
     pub as_test_node: bool,
@@ -131,8 +135,13 @@ pub async fn up(
     let ready =
         node_check::pods::await_ready(&client, &runtimes(&plan), &template.description.notes.unready_pods)
             .await;
-    let why = Installation::to_start(settings)?.command("why");
-    ready.map_err(|error| anyhow::anyhow!("the fork is up, but {error:#}. For the reason, run: {why}"))?;
+    if let Err(error) = ready {
+        // The cluster of a command is gone before anybody could ask.
+        let mut why = own_command("why")?;
+        why.arg("--data-dir").arg(&plan.data_dir).arg("--run-dir").arg(&plan.run_dir);
+        why.arg("--write-kubeconfig").arg(&flags.write_kubeconfig).status().context("run isopod why")?;
+        bail!("the fork is up, but {error:#}");
+    }
     print_line!("  {:>6.2} s  the template's pods are Ready", began.elapsed().as_secs_f64());
     up::conclude(flags, settings, None).await
 }
@@ -191,6 +200,8 @@ async fn start_and_save(
     start: Start<'_>,
 ) -> Result<Plan> {
     let plan = local_cluster::up(&config(flags, settings)?, plan, start).await?;
+
+    caller::hand_over_if_in_own_directory(&flags.write_kubeconfig)?;
 
     let kept = lasting(&settings.given());
     keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &kept)?;

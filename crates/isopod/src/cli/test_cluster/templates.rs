@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
+use local_cluster::rootless::is_rootless;
 use local_cluster::template::{self, Notes, Template};
-use local_cluster::{DownOptions, Start};
+use local_cluster::{DownOptions, PodStop, Start};
 use node::readiness::client_of;
 use serde::Serialize;
 use terminal::{Consent, Output, Steps, command, note, print_line};
@@ -120,7 +121,10 @@ async fn create(installation: &Installation, name: &str, consent: Consent) -> Re
     let is_running = cluster.plan.running_nodes() > 0;
     let is_replaced = template::id_of(name)?.is_some();
     let steps = [
-        is_running.then(|| "Stop the cluster and its pods.".to_owned()),
+        is_running.then(|| {
+            "Stop the cluster and its pods. They keep their files, but not what they have only in memory."
+                .to_owned()
+        }),
         Some(format!("Save its objects, images and volumes as the template {name}.")),
         is_replaced.then(|| "Delete the earlier template of that name. Its forks keep working.".to_owned()),
         is_running.then(|| "Start the cluster again.".to_owned()),
@@ -135,7 +139,8 @@ async fn create(installation: &Installation, name: &str, consent: Consent) -> Re
     }
     let kubeconfig = &cluster.flags.write_kubeconfig;
     let notes = Notes { unready_pods: unready_pods(installation).await?, ..notes };
-    local_cluster::down(&cluster.plan, kubeconfig, DownOptions { purge: false, force: false }).await?;
+    local_cluster::down(&cluster.plan, kubeconfig, DownOptions { purge: false, pods: PodStop::KeepingFiles })
+        .await?;
     let saved = save(&cluster, name, notes.clone());
 
     let restarted = async {
@@ -254,9 +259,17 @@ fn list(output: &Output) -> Result<()> {
         });
     }
 
+    let of_root = if is_rootless() { template::names_of_system().unwrap_or_default() } else { Vec::new() };
+    if !of_root.is_empty() {
+        note!("isopod: these templates are root's, and need sudo: {}", terminal::names(&of_root));
+    }
+
     output.print_list(&rows, || {
         if rows.is_empty() {
-            return "this machine has no template".to_owned();
+            return format!(
+                "{} no template",
+                if of_root.is_empty() { "this machine has" } else { "you have" }
+            );
         }
         let head = ["NAME", "CREATED", "RELEASE", "NODES", "FORKS"].map(str::to_owned);
         let cells = rows.iter().map(|Row { name, created, release, nodes, forks }| {

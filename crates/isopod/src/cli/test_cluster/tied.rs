@@ -2,7 +2,7 @@
 
 use std::ffi::{CString, OsStr};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
 use anyhow::{Context, Result, ensure};
@@ -40,7 +40,13 @@ pub async fn run(settings: &Settings, options: &UpOptions) -> Result<i32> {
     let tie = Tie::new(&tied::Cluster { name, data_dir: local.data_dir, run_dir: local.run_dir, holder })?;
     let status = start_and_run(&settings, options, &mut signals).await;
     let exported = log_dir.map_or(Ok(()), |directory| export_logs(&settings, &directory));
-    let removed = tie.end();
+
+    // A job that was cancelled has not failed.
+    let has_failed = !matches!(status, Ok(0)) && signals.received.is_none();
+    let removed = match options.keep_on_failure && has_failed {
+        true => keep(tie, &settings),
+        false => tie.end(),
+    };
 
     // The command's own failure says more than one that follows from it.
     let status = status?;
@@ -49,6 +55,22 @@ pub async fn run(settings: &Settings, options: &UpOptions) -> Result<i32> {
         outcome => outcome?,
     }
     Ok(status)
+}
+
+/// Leaves the cluster to the user, unless its start has failed before anything of it existed.
+fn keep(tie: Tie, settings: &Settings) -> Result<()> {
+    let local = Installation::to_start(settings)?;
+    if local.plan.is_none() {
+        return tie.end();
+    }
+
+    tie.release()?;
+    terminal::note!(
+        "isopod: the cluster is kept. Reach it with: export KUBECONFIG={}\nRemove it with: {}",
+        terminal::shell_word(&local.kubeconfig.to_string_lossy()),
+        local.command("down --purge --force")
+    );
+    Ok(())
 }
 
 fn check_program(program: &OsStr) -> Result<()> {
@@ -110,11 +132,23 @@ async fn start_and_run(settings: &Settings, options: &UpOptions, signals: &mut S
     describe_cluster(&mut command, settings, &plan);
     if is_under_sudo() {
         caller::hand_over(&settings.paths().kubeconfig)?;
+        command.env("KUBECONFIG", copy_for_caller(&settings.paths().kubeconfig, &plan)?);
         run_as_caller(&mut command)?;
     }
 
     let status = signals.supervise(command, Signal::SIGTERM).await;
     Ok(exit_code(status.with_context(|| format!("run {}", program.display()))?))
+}
+
+/// Copies the kubeconfig into a directory of the user of sudo, because `kubectl config` writes a lock beside it.
+fn copy_for_caller(kubeconfig: &Path, plan: &Plan) -> Result<PathBuf> {
+    let directory = plan.run_dir.join(tied::COMMAND_DIRECTORY);
+    let copy = directory.join("kubeconfig.yaml");
+    atomic_file::make_private(&directory)?;
+    std::fs::copy(kubeconfig, &copy).with_context(|| format!("write {}", copy.display()))?;
+
+    caller::hand_over(&directory)?;
+    Ok(copy)
 }
 
 /// Gives `command` the variables by which kubectl, Isopod and the tools that build images find the cluster.

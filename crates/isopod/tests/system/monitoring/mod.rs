@@ -141,7 +141,7 @@ pub fn prometheus_sees_three_servers_and_misses_a_stopped_one(cluster: &Cluster)
 
     host.run("isopod node stop node-3 --name seen");
     awaits(r#"up{job=~"scheduler|controllers|store"} == 0"#, "3");
-    awaits("rate(etcd_network_peer_sent_failures_total[1m]) > 0.01", "2");
+    awaits("sum by (To) (rate(etcd_network_peer_sent_failures_total[1m])) > 0.01", "1");
     awaits(r#"ALERTS{alertname="IsopodServerDown"}"#, "1");
 
     host.run("isopod node start node-3 --name seen");

@@ -46,14 +46,17 @@ spec:
   nodeName: node-1
   containers:
     - name: prometheus
-      image: docker.io/library/prometheus:latest
-      command: [prometheus, --config.file=/config/prometheus.yaml, --storage.tsdb.path=/data]
+      # The program needs glibc's loader, which this image has.
+      image: isopod.local/examples/busybox:1
+      command: [/program/usr/local/bin/prometheus, --config.file=/config/prometheus.yaml, --storage.tsdb.path=/data]
       ports: [{containerPort: 9090, hostPort: 9090}]
       volumeMounts:
+        - {name: program, mountPath: /program}
         - {name: data, mountPath: /data}
         - {name: config, mountPath: /config}
         - {name: rules, mountPath: /rules}
   volumes:
+    - {name: program, image: {reference: "prometheus:latest", pullPolicy: Never}}
     - {name: data, emptyDir: {}}
     - {name: config, configMap: {name: prometheus}}
     - {name: rules, configMap: {name: rules}}

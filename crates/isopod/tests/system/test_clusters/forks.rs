@@ -61,10 +61,20 @@ fn cannot_reach_each_other(host: &Host<'_>) {
 fn a_jobs_push_does_not_reach_the_original(host: &Host<'_>) {
     let push =
         |registry| format!("curl -s -o /dev/null -w %{{http_code}} -X POST {registry}/v2/web/blobs/uploads/");
-    let job = format!("{}; {}", push("localhost:5001"), push("$LOCAL_REGISTRY"));
+    let original = push("localhost:5001");
+    let job = format!(
+        "{original}; {}; touch pushed; until [ -e done ]; do sleep 0.1; done",
+        push("$LOCAL_REGISTRY")
+    );
+    let mut running =
+        host.command(&format!("isopod up --from prepared -- sh -c '{job}' >statuses")).spawn().unwrap();
+    host.awaits("ls pushed", "pushed");
 
-    assert_eq!(host.run(&format!("isopod up --from prepared -- sh -c '{job}'")), "403202");
-    assert_eq!(host.run(&push("localhost:5001")), "202");
+    // A daemon may push for the job.
+    assert_eq!(host.run(&format!("{original}; setsid --wait {original}; touch done")), "202403");
+    assert!(running.wait().unwrap().success());
+    assert_eq!(host.run("cat statuses"), "403202");
+    assert_eq!(host.run(&format!("setsid --wait {original}")), "202");
 }
 
 /// Only the fork `a` is left.

@@ -1,6 +1,7 @@
 //! Test clusters as a team uses them: beside each other and their host, as forks, with failing nodes, and tied to a
 //! command.
 
+pub mod container_files;
 pub mod faults;
 pub mod forks;
 pub mod guide;

@@ -97,6 +97,9 @@ pub fn end_with_their_command_or_without_their_directories(cluster: &Cluster) {
     host.awaits("ls /var/lib/isopod.d/ties", "");
     host.assert_nothing_is_left();
 
+    a_failed_job_can_keep_its_cluster_and_its_user_owns_the_kubeconfigs(&host);
+    host.assert_nothing_is_left();
+
     host.run("isopod up --name wiped --nodes 1");
     host.fails("isopod up --name wiped -- true", "has a cluster already");
     host.run("rm -rf /var/lib/isopod-wiped /run/isopod-wiped /etc/isopod/wiped.yaml 2>/dev/null || true");
@@ -104,4 +107,20 @@ pub fn end_with_their_command_or_without_their_directories(cluster: &Cluster) {
     host.fails("isopod up --name wiped --nodes 1", "isopod down --purge");
     host.run("isopod down --name wiped --purge");
     host.assert_nothing_is_left();
+}
+
+fn a_failed_job_can_keep_its_cluster_and_its_user_owns_the_kubeconfigs(host: &Host<'_>) {
+    host.run("install -d -o nobody /run/work");
+    let sudo = "cd /run/work; SUDO_UID=$(id -u nobody) isopod up --name kept --write-kubeconfig config --keep-on-failure";
+    let job = "kubectl config set-context --current --namespace shop >&2 && exit 3";
+
+    assert_eq!(host.run(&format!("{sudo} -- sh -c '{job}' || echo $?")), "3");
+
+    assert_eq!(host.run("kubectl --kubeconfig /run/work/config get nodes -o name"), "node/node-1");
+    host.run("isopod down --name kept --purge --force");
+    host.run(
+        "cd /run/work; SUDO_UID=$(id -u nobody) isopod up --name own --nodes 1 --write-kubeconfig config",
+    );
+    assert_eq!(host.run("stat -c %U /run/work/config"), "nobody");
+    host.run("isopod down --name own --purge --force; isopod up --keep-on-failure -- true");
 }

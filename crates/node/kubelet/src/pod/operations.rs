@@ -636,6 +636,10 @@ impl PodContext {
                 self.write_post_start_marker(&id).await.map_err(|failure| failure.to_string())?;
             }
             self.uncover_volumes(&id, name).await.map_err(|failure| failure.to_string())?;
+            let pod_dir = volumes::pod_dir(&deps.config.root_dir, &self.handle.uid);
+            let carried =
+                crate::runtime::carried_files::give_to_container(&deps.cri, &pod_dir, &id, name).await;
+            carried.map_err(|failure| format!("restore the container's files: {failure:#}"))?;
             self.apply_options(&id, name).await.map_err(|failure| format!("{failure:#}"))?;
             self.claim_files(&id, name, observed).await.map_err(|failure| format!("{failure:#}"))
         };

@@ -11,7 +11,7 @@ use mounts::MountTable;
 use serde::de::DeserializeOwned;
 
 use super::network_mounts::{self, NETWORK_PLUGINS};
-use super::{anonymous_volumes, lifecycle, observer, stopping};
+use super::{anonymous_volumes, carried_files, lifecycle, observer, stopping};
 use crate::model::observed::Instance;
 
 /// Timeout for writing out a pod's volumes, whose storage may not answer.
@@ -73,6 +73,20 @@ pub async fn drain_node(
         stop_together(&cri, pods, &report).await;
     }
     Ok(())
+}
+
+/// Like [`drain_node`], but the next run of each container has the files that this one has outside lasting volumes.
+pub async fn drain_node_keeping_files(
+    endpoint: &str,
+    root: &Path,
+    report: impl Fn(Progress),
+) -> anyhow::Result<()> {
+    let cri = Cri::new(endpoint);
+    let mut running = cri.list_containers(None).await?;
+    running.retain(|container| container.state() == api::ContainerState::Running);
+
+    drain_node(endpoint, root, |_| true, report).await?;
+    carried_files::set_aside(&cri, root, &running).await
 }
 
 pub(crate) async fn drain_through(

@@ -1,6 +1,7 @@
 //! The container runtime: its process, and the containers, images and logs that it has. The crate `cri` is its client.
 
 pub(crate) mod anonymous_volumes;
+pub(crate) mod carried_files;
 pub mod containerd;
 pub mod drain;
 pub(crate) mod exits;

@@ -12,10 +12,11 @@ use pod_options::TmpfsRoot;
 
 use super::mounter::Mounter;
 use super::setup::{Outcome, Setup, VolumeType};
-use super::{Dependencies, TMPFS, volume_dir};
+use super::{Dependencies, TMPFS, pod_dir, volume_dir};
 use crate::model::mounted::Mounted;
 use crate::model::totals::pod_totals;
 use crate::model::{quantity, spec};
+use crate::runtime::carried_files;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -42,6 +43,8 @@ impl VolumeType for EmptyDirVolumeSource {
         let path = setup.dir(&self.plugin(), name);
         let has_run = !setup.handle.observed().sandboxes.is_empty();
         set_up(setup.deps, setup.pod, self, &path, setup.fs_group(), has_run)?;
+        let pod_dir = pod_dir(&setup.deps.paths.root, spec::uid(setup.pod));
+        carried_files::give_to_empty_dir(&pod_dir, &path).map_err(Error::Io)?;
         Ok(Mounted::new(path, false))
     }
 }

@@ -25,11 +25,32 @@ fn path(mount: &Value, field: &str) -> PathBuf {
     Path::new("/").join(mount[field].as_str().unwrap_or_default()).components().collect()
 }
 
+fn is_anonymous(id: &str, mount: &Value) -> bool {
+    let own_directory = Path::new("containers").join(id).join("volumes");
+    path(mount, "source").parent().is_some_and(|parent| parent.ends_with(own_directory))
+}
+
+pub struct AnonymousVolume {
+    /// The image's `VOLUME`.
+    pub destination: PathBuf,
+    /// containerd's directory for it.
+    pub source: PathBuf,
+}
+
+/// The anonymous volumes of the container `id`, whether they cover anything or not.
+pub fn all(id: &str, spec: &Value) -> Vec<AnonymousVolume> {
+    let mounts = spec["mounts"].as_array().into_iter().flatten().filter(|mount| is_anonymous(id, mount));
+    mounts
+        .map(|mount| AnonymousVolume {
+            destination: path(mount, "destination"),
+            source: path(mount, "source"),
+        })
+        .collect()
+}
+
 /// The covers of the container `id`, outer ones first.
 pub fn find(id: &str, spec: &Value) -> Vec<Cover> {
-    let own_directory = Path::new("containers").join(id).join("volumes");
-    let is_anonymous =
-        |mount: &&Value| path(mount, "source").parent().is_some_and(|p| p.ends_with(&own_directory));
+    let is_anonymous = |mount: &&Value| is_anonymous(id, mount);
     let mounts = spec["mounts"].as_array().into_iter().flatten();
     let binds: Vec<&Value> = mounts.filter(|mount| mount["type"] == "bind").collect();
 

@@ -23,7 +23,7 @@ use erased::Sort;
 use serde_json::Value;
 use tracing::Instrument;
 
-pub use self::cover::Cover;
+pub use self::cover::{Cover, all};
 use crate::host::bounded;
 use crate::host::files::{blocking, disk_usage};
 use crate::host::locks::Locks;

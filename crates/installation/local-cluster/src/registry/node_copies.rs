@@ -1,0 +1,29 @@
+//! Makes the nodes forget what a tag was before it was pushed again.
+//!
+//! A fork's nodes have their template's images. A job that pushes its build under the same tag would otherwise test the
+//! old one, which it never does on a new cluster.
+
+use anyhow::{Context, Result};
+use cri::{Cri, CriError};
+
+use crate::plan::Plan;
+
+/// Afterwards, the next container with this tag pulls it. Containers that run are not affected.
+pub async fn forget(plan: &Plan, repository: &str, tag: &str) -> Result<()> {
+    let ports = || plan.former_registry_ports.iter().chain(&plan.registry_port);
+    let hosts = ["localhost", "127.0.0.1"];
+    let names: Vec<String> = hosts
+        .iter()
+        .flat_map(|host| ports().map(move |port| format!("{host}:{port}/{repository}:{tag}")))
+        .collect();
+
+    for number in plan.numbers().filter(|number| plan.machine(*number).is_some()) {
+        let runtime = kubelet::Config::new("", plan.data_of(number), plan.run_of(number)).containerd;
+        let runtime = Cri::new(&runtime.endpoint());
+        for name in &names {
+            let removed = runtime.remove_image_record(name).await.or_else(CriError::unless_not_found);
+            removed.with_context(|| format!("{} may keep the earlier {name}", plan.name(number)))?;
+        }
+    }
+    Ok(())
+}
