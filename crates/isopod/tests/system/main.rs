@@ -236,6 +236,10 @@ const WITHOUT_SERVER: &[Scenario] = &[
         "test_clusters_containers_files_are_saved_and_a_pushed_build_replaces_the_templates",
         test_clusters::container_files::are_saved_and_a_pushed_build_replaces_the_templates,
     ),
+    (
+        "test_clusters_start_from_a_released_template_file",
+        test_clusters::released::template_file_starts_a_whole_fork,
+    ),
     ("outside_programs_test_clusters_run_and_fork_without_root", test_clusters::rootless::run_and_fork),
     (
         "monitoring_ports_open_only_for_the_cluster_and_on_request",

@@ -22,7 +22,7 @@ const IMMUTABLE_OF_NODE: [&str; 2] = [
     "containerd/root/io.containerd.content.v1.content/blobs/sha256",
 ];
 /// What a fork does not get of a node's data directory.
-const NOT_SAVED: [&str; 9] = [
+const NOT_SAVED: [&str; 11] = [
     WORK,
     POD_LOGS,
     LOG_LINKS,
@@ -31,6 +31,8 @@ const NOT_SAVED: [&str; 9] = [
     "isopod.log",
     "isopod.log.1",
     "containerd/containerd.log",
+    "containerd/bin",
+    "etcd/reserve.tmp",
     "kubelet/disk-reserve",
 ];
 

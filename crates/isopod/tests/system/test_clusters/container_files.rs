@@ -76,8 +76,9 @@ pub fn are_saved_and_a_pushed_build_replaces_the_templates(cluster: &Cluster) {
     assert_eq!(web("fork", "ls /anonymous /memory | grep file || echo $BUILD"), "old");
     host.run("isopod down --name fork --purge --force");
 
-    let job =
-        format!("bash -e push new $LOCAL_REGISTRY; {restart}; kubectl exec deployment/web -- env | grep BUILD");
+    let job = format!(
+        "bash -e push new $LOCAL_REGISTRY; {restart}; kubectl exec deployment/web -- env | grep BUILD"
+    );
     assert_eq!(host.run(&format!("isopod up --from prepared -- sh -ec '{job}'")), "BUILD=new");
     assert_eq!(web("dev", "echo $BUILD"), "old");
 

@@ -6,6 +6,7 @@ pub mod faults;
 pub mod forks;
 pub mod guide;
 pub mod ownership;
+pub mod released;
 pub mod rootless;
 
 use std::path::PathBuf;
