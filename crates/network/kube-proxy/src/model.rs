@@ -157,6 +157,16 @@ impl Service {
     }
 }
 
+/// How an Event names a node, whose Node may not exist yet.
+pub fn node_reference(name: &str) -> core::ObjectReference {
+    core::ObjectReference {
+        api_version: Some("v1".into()),
+        kind: Some("Node".into()),
+        name: Some(name.into()),
+        ..core::ObjectReference::default()
+    }
+}
+
 /// The Service with the key `namespace/name`, as the subject of an Event.
 pub fn service_reference(key: &str) -> core::ObjectReference {
     let (namespace, name) = key.split_once('/').unwrap_or(("", key));

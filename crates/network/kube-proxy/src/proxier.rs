@@ -29,7 +29,7 @@ use crate::conntrack;
 use crate::health::{Health, ServiceHealth};
 use crate::host::{ROUTE_LOCALNET, local_ips, set_parameter};
 use crate::metrics::Metrics;
-use crate::model::{HEADLESS_LABEL, SERVICE_NAME_LABEL, Service, Slice, service_reference};
+use crate::model::{HEADLESS_LABEL, SERVICE_NAME_LABEL, Service, Slice, node_reference, service_reference};
 use crate::programming::Programming;
 use crate::ruleset::{CLUSTER_IPS, Context, Frontend, service_rules};
 use crate::table::{Base, TABLE, Table};
@@ -155,6 +155,7 @@ pub async fn run_avoiding(
     }
 
     let events = client.recorder("kube-proxy", config.node_name.clone());
+    events.normal(&node_reference(&config.node_name), "Starting", "Starting kube-proxy.");
     let service_health = ServiceHealth::new(health.clone(), events.clone(), shutdown.clone());
     let mut proxier = Proxier {
         context: Context {
