@@ -36,10 +36,10 @@ spec:
     let events =
         n.kubectl("get events --field-selector involvedObject.name=data-db-0 -o jsonpath={.items[*].reason}");
     assert!(events.contains("ProvisioningSucceeded"), "{events}");
-    let metrics = cluster.kubectl("get --raw /api/v1/nodes/node-1/proxy/metrics");
+    let metrics = || cluster.kubectl("get --raw /api/v1/nodes/node-1/proxy/metrics");
     let size =
         "kubelet_volume_stats_capacity_bytes{namespace=\"claims\",persistentvolumeclaim=\"data-db-0\"}";
-    assert!(metrics.contains(size), "{metrics}");
+    until("the claim's metrics", || metrics().contains(size).then_some(()));
 
     n.kubectl("delete pod db-0");
     until("the next pod's start", || (starts() == "started\nstarted\n").then_some(()));

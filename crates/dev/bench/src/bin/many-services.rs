@@ -88,7 +88,7 @@ fn main() {
         });
     });
     node.run(move || {
-        while metric("kubeproxy_sync_full_proxy_rules_duration_seconds_count") < 1.0 {
+        while metric(r#"kubeproxy_sync_full_proxy_rules_duration_seconds_count{ip_family="IPv4"}"#) < 1.0 {
             std::thread::sleep(Duration::from_millis(5));
         }
         println!("{services} services with {endpoints} endpoints: {:.2} s", begin.elapsed().as_secs_f64());
