@@ -246,8 +246,8 @@ const WITHOUT_SERVER: &[Scenario] = &[
         monitoring::ports_open_only_for_the_cluster_and_on_request,
     ),
     (
-        "outside_programs_monitoring_sees_three_servers_and_misses_a_stopped_one",
-        monitoring::prometheus_sees_three_servers_and_misses_a_stopped_one,
+        "outside_programs_monitoring_sees_three_servers_and_their_faults",
+        monitoring::prometheus_sees_three_servers_and_their_faults,
     ),
     ("every_command_has_a_row", every_command::has_a_row),
     ("every_command_acts_on_the_default_cluster", |cluster| every_command::acts_on(cluster, Kind::Default)),

@@ -9,6 +9,15 @@ const KUBECTL: &str = "kubectl --kubeconfig /etc/isopod/seen.yaml";
 const OPEN_PORTS: &str = "isopod node exec --name seen node-1 -- ss -Htln src 198.18.0.0/15 | \
                           { grep -oE ':(2381|9153|10249|10257|10259) ' || true; } | sort -u | wc -l";
 
+/// The store of the second server.
+const SMALL_DISK: &str = "/var/lib/isopod-seen/nodes/node-2/etcd";
+/// Delays each sync of the second server's log, and prints the ID of the process that does so.
+const SLOW_SYNCS: &str = r#"
+thread=$(ps -L -o lwp=,comm= -p "$(pgrep -of 'isopod.* serve[r].*node-[2]')" | awk '$2 == "etcd-log" { print $1 }')
+strace -p "$thread" -e trace=fdatasync,fsync -e inject=fdatasync,fsync:delay_enter=600000 &>/dev/null &
+echo $!
+"#;
+
 fn write_services(host: &Host<'_>) {
     std::fs::write(host.directory.join("services.yaml"), include_str!("services.yaml")).unwrap();
 }
@@ -104,13 +113,17 @@ fn only_authorized_users_read_the_others(host: &Host<'_>, server: &str) {
     }
 }
 
-pub fn prometheus_sees_three_servers_and_misses_a_stopped_one(cluster: &Cluster) {
+pub fn prometheus_sees_three_servers_and_their_faults(cluster: &Cluster) {
     if let Some(path) = PROMETHEUS.lack() {
         return prerequisites::missing(path);
+    }
+    if !prerequisites::program("strace") {
+        return;
     }
 
     let host = Host::new(cluster);
     write_services(&host);
+    host.run(&format!("mkdir -p {SMALL_DISK}; mount -t tmpfs -o size=300m disk {SMALL_DISK}"));
     host.start_site("seen", "--servers 3");
     start_prometheus(&host);
     let prometheus = address_of(&host, "node-1");
@@ -139,6 +152,17 @@ pub fn prometheus_sees_three_servers_and_misses_a_stopped_one(cluster: &Cluster)
     awaits("up == 0", "0");
     awaits("ALERTS", "0");
 
+    // The store frees what it can, so the filler goes well beyond the 95 % that it may use.
+    host.run(&format!(
+        "fallocate -l $(($(df --output=avail -m {SMALL_DISK} | tail -1) - 9))M {SMALL_DISK}/filler"
+    ));
+    awaits("etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.95", "1");
+    host.run(&format!("rm {SMALL_DISK}/filler"));
+
+    let slowing = host.run(SLOW_SYNCS);
+    awaits("histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[1m])) > 0.5", "1");
+    host.run(&format!("kill {slowing}"));
+
     host.run("isopod node stop node-3 --name seen");
     awaits(r#"up{job=~"scheduler|controllers|store"} == 0"#, "3");
     awaits("sum by (To) (rate(etcd_network_peer_sent_failures_total[1m])) > 0.01", "1");
@@ -146,7 +170,9 @@ pub fn prometheus_sees_three_servers_and_misses_a_stopped_one(cluster: &Cluster)
 
     host.run("isopod node start node-3 --name seen");
     awaits("up == 0", "0");
-    host.run("isopod down --name seen --purge --force");
+    host.run(&format!(
+        "isopod down --name seen --force; umount {SMALL_DISK}; isopod down --name seen --purge --force"
+    ));
 }
 
 /// With the alert rules that Isopod ships.
