@@ -17,13 +17,19 @@ pub async fn forget(plan: &Plan, repository: &str, tag: &str) -> Result<()> {
         .flat_map(|host| ports().map(move |port| format!("{host}:{port}/{repository}:{tag}")))
         .collect();
 
+    // A node that fails must not leave the old image to the others.
+    let mut outcome = Ok(());
     for number in plan.numbers().filter(|number| plan.machine(*number).is_some()) {
         let runtime = kubelet::Config::new("", plan.data_of(number), plan.run_of(number)).containerd;
         let runtime = Cri::new(&runtime.endpoint());
         for name in &names {
             let removed = runtime.remove_image_record(name).await.or_else(CriError::unless_not_found);
-            removed.with_context(|| format!("{} may keep the earlier {name}", plan.name(number)))?;
+            if let Err(error) = removed {
+                let failure = format!("{} may keep the earlier {name}", plan.name(number));
+                outcome = outcome.and(Err(error).context(failure));
+                break;
+            }
         }
     }
-    Ok(())
+    outcome
 }
