@@ -6,8 +6,8 @@
 
 use std::cell::RefCell;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
+use crate::codec::projection::Projection;
 use crate::codec::{DecodeError, protobuf, scan};
 use crate::field_name::field;
 use crate::schema::Schema;
@@ -75,7 +76,22 @@ pub struct Encoded {
     /// Where in `body` the members of `metadata` begin: right after `"metadata":{`.
     pub splice: u32,
     pub message: Message,
+    pub projected: Projected,
 }
+
+/// The first projection of a large body that is a small part of it. Even skipping the rest, such as the data of a Helm
+/// release, would take far longer than the row of a table does.
+#[derive(Clone, Debug, Default)]
+pub struct Projected(OnceLock<Arc<KeptProjection>>);
+
+#[derive(Debug)]
+struct KeptProjection {
+    id: u64,
+    json: Box<[u8]>,
+}
+
+/// A projection is kept if the body is at least so many times its size.
+const KEPT_PROJECTION_SHARE: usize = 64;
 
 /// An object's protobuf encoding, cached after a list uses it, subject to a size limit and expiry. Clones start empty:
 /// they may get another revision, which is part of the encoding.
@@ -248,6 +264,7 @@ impl Encoded {
             splice: splice_offset(&body),
             body,
             message: Message::default(),
+            projected: Projected::default(),
         }
     }
 
@@ -259,6 +276,7 @@ impl Encoded {
             splice: splice_offset(&body),
             body,
             message: Message::default(),
+            projected: Projected::default(),
         }
     }
 
@@ -304,6 +322,38 @@ impl Encoded {
         } else {
             self.write_json(out);
         }
+    }
+
+    /// Appends the JSON of the object's metadata, as clients get it.
+    pub fn write_metadata(&self, out: &mut Vec<u8>) {
+        let members = if self.splice > 0 { self.splice } else { splice_offset(&self.body) } as usize;
+        let Some(begin) = members.checked_sub(1) else { return out.extend_from_slice(b"{}") };
+
+        let metadata = begin..scan::end_of_members(&self.body, members);
+        match self.has_resource_version() {
+            true => self.write_json_of(metadata, out),
+            false => out.extend_from_slice(&self.body[metadata]),
+        }
+    }
+
+    /// False for an object that was never stored, such as the result of a dry run.
+    pub fn has_resource_version(&self) -> bool {
+        self.splice > 0 && self.resource_version > 0
+    }
+
+    /// Decodes only the members that `projection` chooses. The resource version is not among them.
+    pub fn project(&self, projection: &Projection) -> Result<Value, serde_json::Error> {
+        if let Some(kept) = self.projected.0.get().filter(|kept| kept.id == projection.id()) {
+            return read_text(&kept.json);
+        }
+
+        let json = projection.apply(&self.body);
+        if json.len() * KEPT_PROJECTION_SHARE <= self.body.len() {
+            self.projected
+                .0
+                .get_or_init(|| Arc::new(KeptProjection { id: projection.id(), json: json[..].into() }));
+        }
+        read_text(&json)
     }
 
     /// Appends a part of the body that spans the place of the resource version, with the resource version.
@@ -467,6 +517,38 @@ mod tests {
         assert_eq!(text(&|out| object.write_item(head.as_bytes(), out)), format!("{{{rest}"));
         // Stored in another order.
         assert_eq!(text(&|out| object.write_item(b"{\"apiVersion\":", out)), format!("{head}{rest}"));
+    }
+
+    #[test]
+    fn metadata_is_copied_with_its_resource_version_if_there_is_one() {
+        let metadata = |object: &Encoded| {
+            let mut out = Vec::new();
+            object.write_metadata(&mut out);
+            String::from_utf8(out).unwrap()
+        };
+        let object = |json: &'static str| Encoded::new(json.into(), 7, |_| vec![]).unwrap();
+        let stored = object(r#"{"data":{"metadata":{}},"metadata":{"labels":{"}":"]"},"name":"a"},"z":{}}"#);
+
+        assert_eq!(metadata(&stored), r#"{"resourceVersion":"7","labels":{"}":"]"},"name":"a"}"#);
+        assert_eq!(metadata(&Encoded { splice: 0, ..stored }), r#"{"labels":{"}":"]"},"name":"a"}"#);
+        assert_eq!(metadata(&object(r#"{"metadata":{},"z":1}"#)), r#"{"resourceVersion":"7"}"#);
+        assert_eq!(metadata(&object(r#"{"z":1}"#)), "{}");
+    }
+
+    #[test]
+    fn only_a_small_share_of_a_body_is_kept_and_serves_no_other_projection() {
+        let body = json!({"data": {"a": "x".repeat(5000)}, "metadata": {"name": "n"}}).to_string();
+        let object = Encoded::new(body.into(), 7, |_| vec![]).unwrap();
+        let [whole, names, name] = ["data", "data.#", "metadata.name"].map(Projection::parse);
+
+        object.project(&whole).unwrap();
+        assert!(object.projected.0.get().is_none());
+
+        for _ in 0..2 {
+            assert_eq!(object.project(&names).unwrap(), json!({"data": {"a": null}}));
+            assert_eq!(object.project(&name).unwrap(), json!({"metadata": {"name": "n"}}));
+            assert_eq!(object.projected.0.get().unwrap().id, names.id());
+        }
     }
 
     #[test]

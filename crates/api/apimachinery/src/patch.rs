@@ -2,9 +2,11 @@
 //! strategic merge patch. Server-side apply is in [`crate::managed_fields`].
 
 use serde_json::{Map, Value};
+use smallvec::SmallVec;
 
 use crate::codec::{self, MediaType};
 use crate::go;
+use crate::list_index::ListIndex;
 use crate::schema::{Field, Kind, ListType, Schema};
 use crate::status::Status;
 
@@ -202,7 +204,8 @@ fn merge_object(
                 return Err(Status::bad_request("invalid patch format of primitive list"));
             };
             if let Some(Value::Array(items)) = target.get_mut(list) {
-                items.retain(|item| !gone.contains(item));
+                let gone = ListIndex::new(&gone);
+                items.retain(|item| !gone.contains(&item));
             }
         } else {
             // A field that happens to begin with a dollar, such as `$ref`.
@@ -311,13 +314,11 @@ fn check_order(patch: &[Value], order: &[Value], key: &str) -> Result<(), Status
         key => element.get(key).is_some() && element.get(key) == ordered.get(key),
     };
     // Deleted elements are not ordered.
-    let mut left: Vec<&Value> = patch.iter().filter(|e| e.get("$patch").is_none()).collect();
+    let mut left = patch.iter().filter(|e| e.get("$patch").is_none()).peekable();
     for ordered in order {
-        if left.first().is_some_and(|element| same(element, ordered)) {
-            left.remove(0);
-        }
+        left.next_if(|element| same(element, ordered));
     }
-    if left.is_empty() {
+    if left.peek().is_none() {
         return Ok(());
     }
     let shown = |list: &[Value]| go::plain(&Value::Array(list.to_vec()));
@@ -345,11 +346,9 @@ fn merge_list(
     let items = field.schema.items();
     if !items.is_some_and(|s| matches!(s.kind, Kind::Object(_))) {
         let before = current.clone();
-        for value in &patch {
-            if !current.contains(value) {
-                current.push(value.clone());
-            }
-        }
+        let index = ListIndex::new(before.iter().chain(&patch));
+        let is_new = |(position, value): &(usize, &Value)| index.first(value) == Some(*position);
+        current.extend((before.len()..).zip(&patch).filter(is_new).map(|(_, value)| value.clone()));
         return Ok(reorder(current, &patch, &before, ""));
     }
     let key = field.patch_merge_key;
@@ -364,22 +363,31 @@ fn merge_list(
             })
             .collect());
     }
-    let ids = |list: &[Value]| -> Vec<Value> { list.iter().filter_map(|v| v.get(key).cloned()).collect() };
+    let ids = |list: &[Value]| -> Vec<Option<Value>> { list.iter().map(|v| v.get(key).cloned()).collect() };
     let (order, before) = (ids(&patch), ids(&current));
-    for element in patch {
+
+    // The elements that exist for each identity are listed at the position of its first mention.
+    let index = ListIndex::new(before.iter().chain(&order));
+    let group_of = |id| index.first(&id).unwrap_or_default();
+    let mut groups = vec![SmallVec::<usize, 1>::new(); before.len() + order.len()];
+    before.iter().enumerate().for_each(|(position, id)| groups[group_of(id)].push(position));
+
+    let mut slots: Vec<Option<Value>> = current.into_iter().map(Some).collect();
+    for (element, id) in patch.into_iter().zip(&order) {
         let Value::Object(element) = element else {
             return Err(unprocessable());
         };
-        let Some(id) = element.get(key).cloned() else {
+        if id.is_none() {
             return Err(Status::unknown(format!(
                 "map: {} does not contain declared merge key: {key}",
                 go::plain(&Value::Object(element))
             )));
-        };
-        let same = |v: &Value| v.get(key) == Some(&id);
+        }
+
+        let same = &mut groups[group_of(id)];
         match element.get("$patch").and_then(Value::as_str) {
             Some("delete") => {
-                current.retain(|v| !same(v));
+                same.drain(..).for_each(|position| slots[position] = None);
                 continue;
             }
             Some("merge") => {
@@ -388,17 +396,18 @@ fn merge_list(
             _ if element.contains_key("$patch") => return Err(unknown_directive(&element)),
             _ => {}
         }
-        match current.iter_mut().find(|v| same(v)) {
-            Some(Value::Object(existing)) => merge_object(existing, element, items)?,
-            _ => {
-                let mut fresh = Map::new();
-                merge_object(&mut fresh, element, items)?;
-                current.push(Value::Object(fresh));
-            }
+        if same.is_empty() {
+            same.push(slots.len());
+            slots.push(Some(Map::new().into()));
+        }
+        if let Some(Value::Object(target)) = &mut slots[same[0]] {
+            merge_object(target, element, items)?;
         }
     }
+
     // As in upstream, added elements precede those that the patch does not mention.
-    Ok(reorder(current, &order, &before, key))
+    let [order, before] = [order, before].map(|ids| Vec::from_iter(ids.into_iter().flatten()));
+    Ok(reorder(slots.into_iter().flatten().collect(), &order, &before, key))
 }
 
 /// What tells an element from the others of its list: its merge key, or all of it if there is no such key.
@@ -413,32 +422,32 @@ fn identities(list: &[Value], key: &str) -> Vec<Value> {
 /// Sorts the elements listed in `order`; the others keep their relative position from the live list `before`. Both
 /// hold the [`identity`] of each element.
 fn reorder(list: Vec<Value>, order: &[Value], before: &[Value], key: &str) -> Vec<Value> {
-    let position = |element: &Value, ids: &[Value]| {
-        let own = identity(element, key);
-        ids.iter().position(|id| id == own)
-    };
-    let rank = |element: &Value| position(element, order);
-    let server_rank = |element: &Value| position(element, before);
-
-    let (mut ordered, others): (Vec<Value>, Vec<Value>) = list.into_iter().partition(|v| rank(v).is_some());
-    ordered.sort_by_key(rank);
-    let mut others = others.into_iter().peekable();
-    let mut ordered = ordered.into_iter().peekable();
-    let mut out = vec![];
-    loop {
-        match (others.peek(), ordered.peek()) {
-            (Some(other), Some(one)) => {
-                let first = match (server_rank(other), server_rank(one)) {
-                    (Some(a), Some(b)) => a < b,
-                    _ => false,
-                };
-                out.extend(if first { others.next() } else { ordered.next() });
-            }
-            (Some(_), None) => out.extend(others.next()),
-            (None, Some(_)) => out.extend(ordered.next()),
-            (None, None) => return out,
-        }
+    struct Ranks {
+        in_order: Option<usize>,
+        in_live: Option<usize>,
     }
+    let (order, before) = (ListIndex::new(order), ListIndex::new(before));
+    let ranks = list.iter().map(|element| {
+        let own = identity(element, key);
+        Ranks { in_order: order.first(&own), in_live: before.first(&own) }
+    });
+    let ranks: Vec<Ranks> = ranks.collect();
+
+    let (mut ordered, others): (Vec<_>, Vec<_>) =
+        ranks.into_iter().zip(list).partition(|(ranks, _)| ranks.in_order.is_some());
+    ordered.sort_by_key(|(ranks, _)| ranks.in_order);
+
+    let mut out = Vec::with_capacity(ordered.len() + others.len());
+    let mut others = others.into_iter().peekable();
+    for (ranks, element) in ordered {
+        let was_earlier = |other: &Ranks| other.in_live.zip(ranks.in_live).is_some_and(|(a, b)| a < b);
+        while let Some((_, other)) = others.next_if(|(other, _)| was_earlier(other)) {
+            out.push(other);
+        }
+        out.push(element);
+    }
+    out.extend(others.map(|(_, other)| other));
+    out
 }
 
 /// Whether lists of this schema are merged by keys.
@@ -454,6 +463,28 @@ mod tests {
     use super::*;
     use crate::schema;
     use serde_json::json;
+
+    #[test]
+    #[cfg(debug_assertions)]
+    fn long_lists_are_patched_and_ordered_in_linear_steps() {
+        const ITEMS: usize = 1000;
+        let schema = schema::for_kind("", "v1", "Pod").unwrap();
+        let named = |number: usize| json!({"name": format!("v{number}")});
+        let finalizer = |number: usize| format!("example.com/f{number}");
+        let pod = |numbers: Vec<usize>| {
+            json!({"metadata": {"finalizers": Value::from_iter(numbers.iter().copied().map(finalizer))},
+                "spec": {"volumes": Value::from_iter(numbers.into_iter().map(named))}})
+        };
+        let (live, wanted) = (pod((0..ITEMS).collect()), pod((1..=ITEMS).rev().collect()));
+
+        let mut patch = wanted.clone();
+        patch["metadata"]["$deleteFromPrimitiveList/finalizers"] = json!([finalizer(0)]);
+        patch["spec"]["$setElementOrder/volumes"] = wanted["spec"]["volumes"].clone();
+        patch["spec"]["volumes"].as_array_mut().unwrap().push(json!({"name": "v0", "$patch": "delete"}));
+
+        let apply = || strategic_merge_patch(&live, patch.to_string().as_bytes(), schema).unwrap();
+        assert_eq!(crate::list_index::assert_linear(4 * ITEMS, apply), wanted);
+    }
 
     #[test]
     fn applies_strategic_merge_patches() {

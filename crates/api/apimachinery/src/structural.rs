@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::codec;
 use crate::field_path::Path;
+use crate::list_index::{Identity, ListIndex};
 use crate::regexp;
 use crate::status::{FieldError, quote};
 
@@ -152,14 +153,14 @@ impl Validator {
                     })
             }
             (Value::Array(new), Value::Array(old), Some(items)) if !self.list_keys.is_empty() => {
+                let index = ListIndex::by_keys(old, &self.list_keys);
                 // Each old item is matched once, so that a new duplicate counts as a change.
-                let mut unmatched: Vec<&Value> = old.iter().collect();
+                let mut is_matched = vec![false; old.len()];
                 new.len() == old.len()
-                    && new.iter().all(|new| {
-                        let found = unmatched
-                            .iter()
-                            .position(|old| self.list_keys.iter().all(|key| new.get(key) == old.get(key)));
-                        found.is_some_and(|at| items.is_unchanged(new, unmatched.swap_remove(at)))
+                    && new.iter().all(|item| {
+                        let mut positions = index.positions(&Identity { item, keys: &self.list_keys });
+                        let found = positions.find(|at| !std::mem::replace(&mut is_matched[*at], true));
+                        found.is_some_and(|at| items.is_unchanged(item, &old[at]))
                     })
             }
             _ => false,
@@ -342,37 +343,27 @@ impl Validator {
         if let Some(max) = self.max_items.filter(|max| length > *max) {
             errors.push(FieldError::too_many(path, list.len(), max as usize));
         }
-        let repeats = |i: usize| list[..i].contains(&list[i]);
-        if self.unique_items && (0..list.len()).any(repeats) {
+        if self.unique_items && !ListIndex::by_keys(list, &[]).repeats().is_empty() {
             errors.push(invalid(&"".into(), "shouldn't contain duplicates".into()));
         }
+
+        let keys = &self.list_keys;
         if let Some(items) = &self.items {
             // Only items of map lists correlate with old values.
-            let same = |a: &Value, b: &Value| self.list_keys.iter().all(|k| a.get(k) == b.get(k));
-            let old = old.and_then(Value::as_array).filter(|_| !self.list_keys.is_empty());
+            let old = old.and_then(Value::as_array).filter(|_| !keys.is_empty());
+            let old = old.map(|old| (old, ListIndex::by_keys(old, keys)));
             for (i, item) in list.iter().enumerate() {
-                let old = old.and_then(|o| o.iter().find(|o| same(o, item)));
+                let old =
+                    old.as_ref().and_then(|(old, index)| old.get(index.first(&Identity { item, keys })?));
                 items.check(item, &path.index(i), old, errors);
             }
         }
-        if self.list_set {
-            for (i, item) in list.iter().enumerate().filter(|(i, _)| repeats(*i)) {
-                errors.push(FieldError::duplicate(&path.index(i), item.clone()));
-            }
-        }
-        if !self.list_keys.is_empty() {
-            let identity = |item: &Value| -> Vec<(String, Value)> {
-                self.list_keys.iter().filter_map(|k| item.get(k).map(|v| (k.clone(), v.clone()))).collect()
-            };
-            let mut seen: Vec<Vec<(String, Value)>> = vec![];
-            for (i, item) in list.iter().enumerate() {
-                let id = identity(item);
-                if seen.contains(&id) {
-                    let id: serde_json::Map<String, Value> = id.into_iter().collect();
-                    errors.push(FieldError::duplicate(&path.index(i), Value::Object(id)));
-                } else {
-                    seen.push(id);
-                }
+
+        if self.list_set || !keys.is_empty() {
+            for &i in ListIndex::by_keys(list, keys).repeats() {
+                let of_keys = keys.iter().filter_map(|key| Some((key.clone(), list[i].get(key)?.clone())));
+                let identity = if self.list_set { list[i].clone() } else { Value::from_iter(of_keys) };
+                errors.push(FieldError::duplicate(&path.index(i), identity));
             }
         }
     }
@@ -629,5 +620,27 @@ mod tests {
             let errors = validator.validate_update(&object(kind, ids), &object(kind, [1, 2]));
             assert_eq!(errors.is_empty(), is_valid, "{kind} {ids:?}");
         }
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    fn long_sets_and_map_lists_are_validated_and_ratcheted_in_linear_steps() {
+        use crate::list_index::assert_linear;
+        const ITEMS: usize = 1000;
+
+        let set = Validator::new(&serde_json::json!({"type": "array", "x-kubernetes-list-type": "set"}));
+        let repeating = Value::from_iter((0..ITEMS).chain([7]));
+        let errors = assert_linear(ITEMS, || set.validate(&repeating));
+        assert_eq!(Vec::from_iter(errors.iter().map(ToString::to_string)), ["[1000]: Duplicate value: 7"]);
+
+        let keyed = Validator::new(&serde_json::json!({
+            "type": "array", "maxItems": 1, "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["key"],
+            "items": {"type": "object", "properties": {"key": {"type": "integer", "maximum": -1}}},
+        }));
+        let item = |key: usize| serde_json::json!({"key": key});
+        let (old, new) =
+            (Value::from_iter((0..ITEMS).map(item)), Value::from_iter((0..ITEMS).rev().map(item)));
+        // The index finds the old items, the duplicates, and that the list is only reordered.
+        assert_eq!(assert_linear(5 * ITEMS, || keyed.validate_update(&new, &old)), []);
     }
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use apimachinery::field_path::Path;
+use apimachinery::list_index::{Identity, ListIndex};
 use apimachinery::status::{FieldError, FieldErrorKind};
 use serde_json::Value as Json;
 
@@ -235,16 +236,21 @@ impl<'a> Correlation<'a> {
         Correlation { current: new.get(name).zip(old.get(name)), parent: self.current }
     }
 
-    fn index(self, i: usize, keys: Option<&[String]>) -> Correlation<'a> {
-        let Some((new, old)) = self.current else { return self };
-        let counterpart = new.get(i).and_then(|item| Some((item, counterpart(item, old, keys?)?)));
-        Correlation { current: counterpart, parent: self.current }
+    /// For an item of a list, and the old item with the same keys.
+    fn item(self, item: &'a Json, old: Option<&'a Json>) -> Correlation<'a> {
+        if self.current.is_none() {
+            return self;
+        }
+        Correlation { current: old.map(|old| (item, old)), parent: self.current }
     }
 }
 
-/// The item of an old list with the same keys.
-fn counterpart<'a>(item: &Json, old: &'a Json, keys: &[String]) -> Option<&'a Json> {
-    old.as_array()?.iter().find(|o| keys.iter().all(|k| o.get(k) == item.get(k)))
+/// For each item of a map list, the old item with the same keys.
+fn counterparts<'a>(items: &[Json], old: Option<&'a Json>, keys: Option<&[String]>) -> Vec<Option<&'a Json>> {
+    let Some((old, keys)) = old.and_then(Json::as_array).zip(keys) else { return vec![None; items.len()] };
+
+    let index = ListIndex::by_keys(old, keys);
+    items.iter().map(|item| old.get(index.first(&Identity { item, keys })?)).collect()
 }
 
 struct Run {
@@ -287,10 +293,11 @@ impl Run {
         match object {
             Json::Array(items) => {
                 let Some(inner) = &node.items else { return true };
+                let keys = node.map_keys.as_deref();
+                let before = counterparts(items, old, keys);
+                let correlated = counterparts(items, correlation.current.map(|(_, old)| old), keys);
                 items.iter().enumerate().all(|(i, item)| {
-                    let before = node.map_keys.as_deref().and_then(|keys| counterpart(item, old?, keys));
-                    let correlation = correlation.index(i, node.map_keys.as_deref());
-                    self.node(inner, &path.index(i), item, before, correlation)
+                    self.node(inner, &path.index(i), item, before[i], correlation.item(item, correlated[i]))
                 })
             }
             Json::Object(members) => members.iter().all(|(name, value)| {

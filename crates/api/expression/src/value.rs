@@ -1,5 +1,6 @@
 //! Runtime values. JSON data is accessed in place, never copied as a whole.
 
+mod identity;
 pub mod semver;
 pub mod time;
 
@@ -8,11 +9,13 @@ use std::cmp::Ordering;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use apimachinery::list_index::ListIndex;
 use apimachinery::quantity::Quantity;
 use apimachinery::url::Url;
 use jiff::Timestamp;
 use serde_json::{Map as JsonMap, Number, Value as Json};
 
+use self::identity::{identity, same_keys};
 pub use self::semver::Semver;
 use crate::types::{Decl, DeclKind, ListType, Type, escape};
 
@@ -407,9 +410,12 @@ impl<'a> List<'a> {
         match self.list_type() {
             ListType::Atomic => self.iter().zip(other.iter()).all(|(a, b)| a.equals(&b)),
             // Sets and maps have no order.
-            ListType::Set => self.iter().all(|a| other.iter().any(|b| a.equals(&b))),
-            ListType::Map(keys) => {
-                self.iter().all(|a| other.iter().any(|b| same_keys(&a, &b, keys) && a.equals(&b)))
+            kind => {
+                let index = ListIndex::new(other.iter().map(|item| identity(&item, kind)));
+                self.iter().all(|item| {
+                    let mut similar = index.positions(&identity(&item, kind)).filter_map(|at| other.get(at));
+                    similar.any(|other| item.equals(&other))
+                })
             }
         }
     }
@@ -417,42 +423,30 @@ impl<'a> List<'a> {
     /// Concatenates two lists. Set and map lists append new elements and replace existing ones.
     pub fn concat(&self, other: &List<'a>) -> List<'a> {
         let mut out: Vec<Value<'a>> = self.iter().collect();
-        match self.list_type() {
-            ListType::Atomic => {
-                out.extend(other.iter());
-                return List::Owned(Arc::new(out));
-            }
-            ListType::Set => {
-                for value in other.iter() {
-                    if !out.iter().any(|v| v.equals(&value)) {
-                        out.push(value);
-                    }
-                }
-            }
-            ListType::Map(keys) => {
-                for value in other.iter() {
-                    // As in upstream, an element replaces only an element of the left list.
-                    match out[..self.len()].iter_mut().rfind(|v| same_keys(v, &value, keys)) {
-                        Some(there) => *there = value,
-                        None => out.push(value),
-                    }
-                }
-            }
+        let kind = self.list_type();
+        if matches!(kind, ListType::Atomic) {
+            out.extend(other.iter());
+            return List::Owned(Arc::new(out));
         }
-        List::Union(Arc::new(out), self.list_type())
-    }
-}
 
-fn same_keys(a: &Value<'_>, b: &Value<'_>, keys: &[String]) -> bool {
-    let (Value::Map(a), Value::Map(b)) = (a, b) else { return false };
-    keys.iter().all(|key| {
-        let name = escape(key).unwrap_or_else(|| key.clone());
-        match (a.member(&name), b.member(&name)) {
-            (Some(a), Some(b)) => a.equals(&b),
-            (None, None) => true,
-            _ => false,
+        let index = ListIndex::new(self.iter().chain(other.iter()).map(|item| identity(&item, kind)));
+        let item_at = |at: usize| self.get(at).or_else(|| other.get(at - self.len()));
+        for (own, value) in (self.len()..).zip(other.iter()) {
+            let similar = index.positions(&identity(&value, kind));
+            if let ListType::Map(keys) = kind {
+                // As in upstream, an element replaces only an element of the left list.
+                let left = similar.take_while(|at| *at < self.len());
+                match left.filter(|at| same_keys(&out[*at], &value, keys)).last() {
+                    Some(at) => out[at] = value,
+                    None => out.push(value),
+                }
+            } else if !similar.take_while(|at| *at < own).filter_map(item_at).any(|item| item.equals(&value))
+            {
+                out.push(value);
+            }
         }
-    })
+        List::Union(Arc::new(out), kind)
+    }
 }
 
 fn element(decl: Option<&Decl>) -> Option<&Decl> {

@@ -1,5 +1,8 @@
 //! Services and endpoints.
 
+use std::collections::HashSet;
+
+use apimachinery::list_index::ListIndex;
 use serde_json::{Value, json};
 
 use crate::check::{self, Errors, Report};
@@ -144,12 +147,15 @@ fn drop_unused_traffic_policy(service: &mut Value) {
 
 /// Keeps the allocated node port of ports that omit it, matched by name.
 fn keep_node_ports(new: &mut Value, old: &Value) {
-    let taken: Vec<i64> = new.list("spec.ports").iter().map(|p| p.int("nodePort")).collect();
+    let taken: HashSet<i64> = new.list("spec.ports").iter().map(|p| p.int("nodePort")).collect();
+    let old = old.list("spec.ports");
+    let by_name = ListIndex::new(old.iter().map(|port| port.text("name")));
+
     for port in new.list_mut("spec.ports") {
         if port.int("nodePort") != 0 {
             continue;
         }
-        let before = old.list("spec.ports").iter().find(|o| o.text("name") == port.text("name"));
+        let before = by_name.first(&port.text("name")).map(|position| &old[position]);
         if let Some(node_port) = before.map(|o| o.int("nodePort")).filter(|n| *n != 0 && !taken.contains(n)) {
             port.put("nodePort", node_port);
         }
@@ -260,8 +266,7 @@ pub fn validate(service: &Value) -> Errors {
             &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"],
         ),
     }
-    let mut node_ports: Vec<(&str, i64)> = vec![];
-    let mut numbers: Vec<(&str, i64)> = vec![];
+    let (mut node_ports, mut numbers) = (HashSet::new(), HashSet::new());
     for (i, port) in ports.iter().enumerate() {
         let path = ports_path.index(i);
         let (protocol, node) = (port.text("protocol"), port.int("nodePort"));
@@ -269,16 +274,14 @@ pub fn validate(service: &Value) -> Errors {
             if kind == "ClusterIP" {
                 errors.forbidden(&path.child("nodePort"), "may not be used when `type` is 'ClusterIP'");
             }
-            if node_ports.contains(&(protocol, node)) {
+            if !node_ports.insert((protocol, node)) {
                 errors.duplicate(&path.child("nodePort"), node);
             }
-            node_ports.push((protocol, node));
         }
         let number = (protocol, port.int("port"));
-        if numbers.contains(&number) {
+        if !numbers.insert(number) {
             errors.duplicate(&path, json!({"protocol": number.0, "port": number.1}));
         }
-        numbers.push(number);
     }
     balancer(&mut errors, service);
     traffic(&mut errors, service);
@@ -286,16 +289,15 @@ pub fn validate(service: &Value) -> Errors {
 }
 
 fn ports(errors: &mut Errors, ports: &[Value], path: &Path<'_>) {
-    let mut names: Vec<&str> = vec![];
+    let mut names = HashSet::new();
     for (i, port) in ports.iter().enumerate() {
         let path = path.index(i);
         let name = port.text("name");
         if !name.is_empty() {
             errors.invalid_each(&path.child("name"), name, check::dns1123_label(name));
-            if names.contains(&name) {
+            if !names.insert(name) {
                 errors.duplicate(&path.child("name"), name);
             }
-            names.push(name);
         } else if ports.len() > 1 {
             errors.required(&path.child("name"), "");
         }

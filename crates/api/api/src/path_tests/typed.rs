@@ -3,8 +3,9 @@
 
 use std::collections::HashMap;
 
+use apimachinery::resources::{self, ResourceInfo};
 use apimachinery::schema::{self, Kind, Schema};
-use apimachinery::{resources, user::UserInfo};
+use apimachinery::user::UserInfo;
 use serde_json::{Map, Value, json};
 
 use crate::features::Features;
@@ -37,6 +38,8 @@ struct Generator {
     enums: HashMap<String, Vec<&'static str>>,
     /// The types around the value that is being made.
     around: Vec<&'static str>,
+    /// The values of other strings.
+    words: Vec<&'static str>,
 }
 
 impl Generator {
@@ -46,7 +49,8 @@ impl Generator {
             let mut columns = row.split('\t');
             Some((format!("{}.{}", columns.next()?, columns.next()?), columns.next()?.split(',').collect()))
         });
-        Generator { random: 1, percent: 100, enums: enums.collect(), around: Vec::new() }
+        let words = vec!["a", "a", "b", "True"];
+        Generator { random: 1, percent: 100, enums: enums.collect(), around: Vec::new(), words }
     }
 
     fn below(&mut self, bound: u64) -> u64 {
@@ -78,7 +82,7 @@ impl Generator {
             for field in schema.fields() {
                 if self.around.len() == 1 || self.below(100) < self.percent {
                     let known = self.enums.get(&format!("{}.{}", schema.name, field.name));
-                    let texts = known.map_or_else(|| vec!["a", "a", "b", "True"], Vec::clone);
+                    let texts = known.unwrap_or(&self.words).clone();
                     members.insert(field.name.to_string(), self.value(&field.schema, &texts));
                 }
             }
@@ -122,15 +126,40 @@ fn exercise(rules: &Rules, subresources: &[&str], new: &Value, old: &Value) {
     crate::table::row(rules.group, rules.resource, new, NOW.parse().unwrap());
 }
 
+/// The resource in the version in which it is stored.
+fn stored(rules: &Rules) -> &'static ResourceInfo {
+    // The events of both groups are stored in the core group.
+    let group = if rules.resource == "events" { "" } else { rules.group };
+    let served = resources::find_any_version(group, rules.resource)
+        .and_then(|any| resources::find(group, any.storage_version(), rules.resource));
+    served.unwrap_or_else(|| panic!("{} is not in the tables", rules.resource))
+}
+
+#[test]
+fn every_row_is_the_same_from_its_projection_as_from_the_whole_object() {
+    let words = "True True Ready Always Initialized PodScheduled SchedulingGated Completed Complete Established InternalIP";
+    let mut generator = Generator { words: words.split(' ').collect(), ..Generator::new() };
+    let now = "2026-01-02T00:00:00Z".parse().unwrap();
+
+    for served in crate::groups::ALL.iter().copied().flatten().map(|rules| stored(rules)) {
+        let schema = schema::for_kind(served.group, served.version, served.kind).unwrap();
+        let projection = crate::table::projection(served.group, served.resource);
+        let row = |object: &Value| crate::table::row(served.group, served.resource, object, now);
+
+        for percent in (0..if served.resource == "pods" { 200 } else { 20 }).map(|turn| 100 - turn % 10 * 5) {
+            generator.percent = percent;
+            let object = generator.object(schema);
+            let projected = serde_json::from_slice(&projection.apply(object.to_string().as_bytes())).unwrap();
+            assert_eq!(row(&projected), row(&object), "{}", served.resource);
+        }
+    }
+}
+
 #[test]
 fn strategies_use_only_fields_of_their_types() {
     let mut generator = Generator::new();
     for rules in crate::groups::ALL.iter().copied().flatten() {
-        // The events of both groups are stored in the core group.
-        let group = if rules.resource == "events" { "" } else { rules.group };
-        let served = resources::find_any_version(group, rules.resource)
-            .and_then(|any| resources::find(group, any.storage_version(), rules.resource));
-        let served = served.unwrap_or_else(|| panic!("{} is not in the tables", rules.resource));
+        let served = stored(rules);
         let schema = schema::for_kind(served.group, served.version, served.kind).unwrap();
         let mut subresources = vec![""];
         let whole = served.subresources.iter().filter(|subresource| subresource.kind == served.kind);

@@ -1,5 +1,6 @@
 //! Columns of custom resources: `additionalPrinterColumns` of a version.
 
+use apimachinery::codec::projection::Projection;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -12,6 +13,8 @@ use crate::value::Read;
 pub struct CustomTable {
     /// TableColumnDefinitions, ready to be sent.
     pub columns: Vec<Value>,
+    /// The members that a row is made from.
+    pub projection: Projection,
     paths: Vec<(String, Option<JsonPath>)>,
 }
 
@@ -44,7 +47,10 @@ impl CustomTable {
             columns.push(json!({"name": "Age", "type": "date", "format": "", "description": "When it was created", "priority": 0}));
             paths.push(("date".to_owned(), JsonPath::parse(".metadata.creationTimestamp")));
         }
-        CustomTable { columns, paths }
+
+        let read = paths.iter().filter_map(|(_, path)| path.as_ref()).map(JsonPath::leading_names);
+        let projection = Projection::of_names(read.chain([vec!["metadata", "name"]]));
+        CustomTable { columns, projection, paths }
     }
 
     pub fn row(&self, object: &Value, now: Timestamp) -> Vec<Value> {
@@ -80,6 +86,30 @@ fn cell(kind: &str, value: &Value, now: Timestamp) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_row_is_the_same_from_its_projection_whatever_the_path() {
+        let object = json!({"metadata": {"name": "a", "labels": {"x.y/z": "1"}}, "spec": {"list": [{"n": 1}, {"n": 2}]},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        for path in [
+            ".status.conditions[?(@.type=='Ready')].status",
+            ".metadata.labels.x\\.y/z",
+            ".spec.list[-1].n",
+            ".spec.*",
+            "..n",
+            ".",
+        ] {
+            let table = CustomTable::new(
+                &json!({"additionalPrinterColumns": [{"type": "string", "jsonPath": path}]}),
+            );
+            let projected =
+                serde_json::from_slice(&table.projection.apply(object.to_string().as_bytes())).unwrap();
+
+            let row = table.row(&projected, Timestamp::UNIX_EPOCH);
+            assert!(row[1].is_string(), "{path}");
+            assert_eq!(row, table.row(&object, Timestamp::UNIX_EPOCH), "{path}");
+        }
+    }
 
     #[test]
     fn prints_custom_columns() {

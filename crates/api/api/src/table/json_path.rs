@@ -26,6 +26,15 @@ impl JsonPath {
         Some(JsonPath(steps(text)?))
     }
 
+    /// The names with which the path begins. It reads nothing outside the member that they lead to.
+    pub fn leading_names(&self) -> Vec<&str> {
+        let names = self.0.iter().map_while(|step| match step {
+            Step::Name(name) => Some(name.as_str()),
+            _ => None,
+        });
+        names.collect()
+    }
+
     /// The values the path leads to, in order.
     pub fn find<'a>(&self, root: &'a Value) -> Vec<&'a Value> {
         find(&self.0, root)

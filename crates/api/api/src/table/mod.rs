@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use apimachinery::codec::projection::Projection;
 use apimachinery::duration;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -14,6 +15,7 @@ mod descriptions;
 mod json_path;
 mod others;
 mod pods;
+mod reads;
 mod rows;
 mod workloads;
 
@@ -45,6 +47,11 @@ pub fn description(group: &str, resource: &str, column: &Column) -> &'static str
     descriptions::of(group, resource, column)
 }
 
+/// The members that the row of a built-in resource's object is made from.
+pub fn projection(group: &str, resource: &str) -> Projection {
+    Projection::parse(&reads::paths(group, resource))
+}
+
 /// The cells of one object, one for each column.
 pub fn row(group: &str, resource: &str, object: &Value, now: Timestamp) -> Vec<Value> {
     (rows::find(group, resource).cells)(object, now)
@@ -60,18 +67,14 @@ pub fn row_conditions(group: &str, resource: &str, object: &Value) -> Option<Val
     Some(serde_json::json!([{"type": "Completed", "status": "True", "reason": reason, "message": message}]))
 }
 
-/// Of several default StorageClasses, marks only the one that takes effect: the newest, and then the first by name.
-/// `rows` are the TableRows of `classes`, which are sorted by name.
-pub fn mark_effective_default(rows: &mut [Value], classes: &[Value]) {
-    let names =
-        rows.iter_mut().zip(classes).filter_map(|(row, class)| Some((row.pointer_mut("/cells/0")?, class)));
-    let mut marked: Vec<_> =
-        names.filter(|(cell, _)| cell.as_str().is_some_and(|text| text.ends_with(DEFAULT_MARK))).collect();
+/// The names of the StorageClasses that call themselves the default, but are not. Only the newest takes effect, and
+/// then the first by name. `classes` are sorted by name.
+pub fn superseded_defaults(classes: &[Value]) -> Vec<String> {
+    let mut marked =
+        Vec::from_iter(classes.iter().filter(|class| others::storage_class_name(class) != name(class)));
 
-    marked.sort_by_key(|(_, class)| std::cmp::Reverse(instant(class.at("metadata.creationTimestamp"))));
-    for (cell, class) in marked.into_iter().skip(1) {
-        *cell = name(class);
-    }
+    marked.sort_by_key(|class| std::cmp::Reverse(instant(class.at("metadata.creationTimestamp"))));
+    marked.into_iter().skip(1).map(|class| class.text("metadata.name").to_owned()).collect()
 }
 
 /// Formats a time as an age.

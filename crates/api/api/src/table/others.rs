@@ -56,6 +56,12 @@ fn is_default_class(o: &Value, annotations: &[&str]) -> Value {
     if default { format!("{name}{DEFAULT_MARK}").into() } else { name.into() }
 }
 
+pub(super) fn storage_class_name(class: &Value) -> Value {
+    let marks =
+        ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
+    is_default_class(class, &marks)
+}
+
 pub(super) fn networking(resource: &str) -> &'static Table {
     match resource {
         "ingresses" => {
@@ -157,13 +163,7 @@ pub(super) fn storage(resource: &str) -> &'static Table {
                 AGE
             ],
             |o, now| vec![
-                is_default_class(
-                    o,
-                    &[
-                        "storageclass.kubernetes.io/is-default-class",
-                        "storageclass.beta.kubernetes.io/is-default-class"
-                    ]
-                ),
+                storage_class_name(o),
                 o.text("provisioner").into(),
                 shown(o, "reclaimPolicy", "Delete"),
                 shown(o, "volumeBindingMode", "Immediate"),

@@ -209,6 +209,9 @@ mod tests {
         ] {
             let pod = json!({"metadata": meta, "spec": spec, "status": status});
             assert_eq!(cells(&pod, now)[1..4], want.map(Value::from), "{pod}");
+
+            let projected = crate::table::projection("", "pods").apply(pod.to_string().as_bytes());
+            assert_eq!(cells(&serde_json::from_slice(&projected).unwrap(), now), cells(&pod, now), "{pod}");
         }
     }
 }

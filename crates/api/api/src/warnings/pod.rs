@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use apimachinery::list_index::ListIndex;
 use serde_json::Value;
 
 use crate::check;
@@ -144,11 +145,8 @@ fn of_template(template: &Value, root: &Path<'_>) -> Vec<String> {
     for (list, member, what) in [("hostAliases", "ip", "ip"), ("imagePullSecrets", "name", "name")] {
         let at = path.child(list);
         let all = spec.list(list);
-        for (i, item) in all.iter().enumerate() {
-            let value = item.text(member);
-            if all[..i].iter().any(|other| other.text(member) == value) {
-                out.push(format!("{}: duplicate {what} {value:?}", at.index(i).child(member)));
-            }
+        for &i in ListIndex::new(all.iter().map(|item| item.text(member))).repeats() {
+            out.push(format!("{}: duplicate {what} {:?}", at.index(i).child(member), all[i].text(member)));
         }
     }
     let secrets = path.child("imagePullSecrets");
@@ -276,11 +274,9 @@ fn fractions(out: &mut Vec<String>, amounts: &Value, path: &Path<'_>) {
 
 /// Variables that are set twice, unless the second one builds on the first.
 fn variables(out: &mut Vec<String>, list: &[Value], path: &Path<'_>) {
-    for (i, variable) in list.iter().enumerate() {
+    for &i in ListIndex::new(list.iter().map(|variable| variable.text("name"))).repeats() {
+        let variable = &list[i];
         let (name, value) = (variable.text("name"), variable.text("value"));
-        if !list[..i].iter().any(|other| other.text("name") == name) {
-            continue;
-        }
         let reference = format!("$({name})");
         if variable.has("valueFrom") || value == reference || !value.contains(&reference) {
             out.push(format!(

@@ -231,14 +231,7 @@ impl<'a> Reader<'a> {
         &self.text[self.at..]
     }
 
-    /// The text of the next value.
-    pub(crate) fn raw(&mut self) -> Result<&'a str> {
-        let start = self.at;
-        self.skip()?;
-        Ok(&self.text[start..self.at])
-    }
-
-    /// As [`Reader::raw`] for stored JSON, which need not be checked again.
+    /// The text of the next value of stored JSON, which need not be checked again.
     pub(crate) fn raw_unchecked(&mut self) -> &'a str {
         let start = self.at;
         self.at = scan::end_of_value(self.bytes, start);

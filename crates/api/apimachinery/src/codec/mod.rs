@@ -10,6 +10,7 @@ mod inlined;
 pub mod json;
 pub mod numbers;
 pub mod partial;
+pub mod projection;
 pub mod protobuf;
 pub(crate) mod scan;
 mod time;

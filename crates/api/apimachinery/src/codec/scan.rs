@@ -2,29 +2,58 @@
 //!
 //! The text is taken to be valid. For any other, the positions mean nothing, but are never beyond its end.
 
+/// Longer stretches of a string are searched with vector instructions, which take longer to start.
+const SHORT_STRETCH: usize = 64;
+
+/// A member of an object.
+pub(crate) struct Member<'a> {
+    pub quoted_name: &'a [u8],
+    /// Where its value begins.
+    pub value: usize,
+}
+
+/// The first position from `at` on that has no white space.
+#[inline(always)]
+pub(crate) fn after_spaces(json: &[u8], mut at: usize) -> usize {
+    while json.get(at).is_some_and(u8::is_ascii_whitespace) {
+        at += 1;
+    }
+    at
+}
+
+/// The member that follows the opening brace or the value which ends before `at`.
+pub(crate) fn next_member(json: &[u8], mut at: usize) -> Option<Member<'_>> {
+    at = after_spaces(json, at);
+    if json.get(at) == Some(&b',') {
+        at = after_spaces(json, at + 1);
+    }
+    if json.get(at) != Some(&b'"') {
+        return None;
+    }
+
+    let end = end_of_string(json, at);
+    let value = after_spaces(json, after_spaces(json, end) + 1);
+    (value < json.len()).then(|| Member { quoted_name: &json[at..end], value })
+}
+
 /// Where the value of a member begins. The members of its object begin at `at`.
 pub(crate) fn member(json: &[u8], mut at: usize, name: &[u8]) -> Option<usize> {
-    let spaces =
-        |at: usize| json.get(at..).unwrap_or_default().iter().take_while(|b| b.is_ascii_whitespace());
     loop {
-        at += spaces(at).count();
-        if json.get(at) == Some(&b',') {
-            at += 1;
-            continue;
+        let Member { quoted_name, value } = next_member(json, at)?;
+        if quoted_name[1..quoted_name.len() - 1] == *name {
+            return Some(value);
         }
-        if json.get(at) != Some(&b'"') {
-            return None;
-        }
-
-        let end = end_of_string(json, at);
-        let found = json.get(at + 1..end - 1) == Some(name);
-        at = end + spaces(end).count() + 1;
-        at += spaces(at).count();
-        if found {
-            return (at < json.len()).then_some(at);
-        }
-        at = end_of_value(json, at);
+        at = end_of_value(json, value);
     }
+}
+
+/// The position after the object whose members begin at `at`. For an object that is mostly lists, such as metadata with
+/// managed fields, this is quicker than [`end_of_value`].
+pub(crate) fn end_of_members(json: &[u8], mut at: usize) -> usize {
+    while let Some(member) = next_member(json, at) {
+        at = end_of_value(json, member.value);
+    }
+    (after_spaces(json, at) + 1).min(json.len())
 }
 
 /// The position after the value that begins at `at`.
@@ -44,7 +73,11 @@ pub(crate) fn end_of_value(json: &[u8], at: usize) -> usize {
 #[inline(always)]
 fn end_of_string(json: &[u8], mut at: usize) -> usize {
     loop {
-        at = next_special(json, at + 1);
+        let near = json.len().min(at + SHORT_STRETCH);
+        at = next_special(&json[..near], at + 1);
+        if at == near {
+            at = memchr::memchr2(b'"', b'\\', &json[near..]).map_or(json.len(), |further| near + further);
+        }
         match json.get(at) {
             Some(b'"') | None => return at + 1,
             Some(b'\\') => at += 1,
@@ -132,7 +165,7 @@ mod tests {
     fn values() -> Vec<Value> {
         let mut values = vec![json!(null), json!(-1.5), json!([]), json!({}), json!([[], [[1]], {}])];
         for tricky in ["]", "[", "}", "{", "\"", "\\", "\\\"", "\"]", "\\\\]", "\u{1}", "ä", ","] {
-            for padding in 0..18 {
+            for padding in (0..18).chain(SHORT_STRETCH - 4..SHORT_STRETCH + 3) {
                 let text = format!("{}{tricky}", "a".repeat(padding));
                 values.extend([
                     json!(text),
@@ -156,6 +189,7 @@ mod tests {
                 let json = format!(r#"{{ "a" : {text} , "b" : 1}}"#);
                 assert_eq!(member(json.as_bytes(), 1, b"b"), Some(json.len() - 2), "{json}");
                 assert_eq!(member(json.as_bytes(), 1, b"z"), None, "{json}");
+                assert_eq!(end_of_members(format!("{json},{{}}").as_bytes(), 1), json.len(), "{json}");
             }
         }
     }

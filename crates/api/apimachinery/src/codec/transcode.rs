@@ -1,5 +1,5 @@
 //! Single-pass JSON to protobuf transcoding without intermediate values, used to serve protobuf lists and watches from
-//! the stored bytes. Untyped JSON (managed fields, raw extensions) is copied verbatim. Fields keep the JSON's order;
+//! the stored bytes. Untyped JSON (managed fields, raw extensions) is copied unchecked. Fields keep the JSON's order;
 //! inlined structs are written in fragments, which every reader merges.
 
 use base64::Engine;
@@ -124,7 +124,7 @@ fn value(reader: &mut Reader<'_>, number: u8, schema: &Schema, out: &mut Vec<u8>
             }
         }
         Kind::Raw | Kind::FieldsV1 | Kind::Any => {
-            let raw = reader.raw()?;
+            let raw = reader.raw_unchecked();
             let start = open(out, number);
             put_bytes(out, 1, raw.as_bytes());
             close(out, start);

@@ -127,6 +127,14 @@ pub fn subtract_trees(a: &mut Set, b: &Set) {
     }
 }
 
+/// Whether every path of `a` is in `b`.
+pub fn is_subset(a: &Set, b: &Set) -> bool {
+    children(a).all(|(element, ours)| {
+        let theirs = b.get(element).and_then(Value::as_object);
+        theirs.is_some_and(|theirs| (!is_member(ours) || is_member(theirs)) && is_subset(ours, theirs))
+    })
+}
+
 /// `a ∩ b`.
 pub fn intersection(a: &Set, b: &Set) -> Set {
     let mut out = Set::new();
@@ -167,7 +175,8 @@ fn collect(set: &Set, path: &mut String, out: &mut Vec<String>) {
     }
 }
 
-fn printed(element: &str) -> String {
+/// One element of a path, as messages print it.
+pub(super) fn printed(element: &str) -> String {
     let (kind, rest) = element.split_at(element.len().min(2));
     match kind {
         "f:" => format!(".{rest}"),
@@ -225,6 +234,8 @@ mod tests {
         subtract_trees(&mut t, &b);
         assert_eq!(Value::from(t), json!({"f:a": {}}));
         assert_eq!(Value::from(intersection(&a(), &b)), json!({"f:b": {}, "f:d": {"f:e": {}}}));
+        assert!(is_subset(&a(), &u) && is_subset(&b, &u) && !is_subset(&u, &a()));
+        assert!(!is_subset(&set(json!({"f:d": {}})), &a()));
         let mut absorbed = a();
         absorb(&mut absorbed, b.clone());
         assert_eq!(Value::from(absorbed), Value::from(u.clone()));

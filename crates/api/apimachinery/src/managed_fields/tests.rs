@@ -348,3 +348,20 @@ fn the_last_applied_annotation_is_dropped_when_it_becomes_too_large() {
         .unwrap();
     assert!(new["metadata"]["annotations"].is_null());
 }
+
+#[test]
+#[cfg(debug_assertions)]
+fn long_lists_are_merged_in_linear_steps() {
+    const ITEMS: usize = 1000;
+    let schema = crate::schema::for_kind("", "v1", "Pod").unwrap();
+    let pod = |numbers: &[usize]| {
+        let finalizers = Value::from_iter(numbers.iter().map(|number| format!("example.com/f{number}")));
+        let volumes = Value::from_iter(numbers.iter().map(|number| json!({"name": format!("v{number}")})));
+        json!({"metadata": {"finalizers": finalizers}, "spec": {"volumes": volumes}})
+    };
+    let (live, applied) = (Vec::from_iter(0..ITEMS), Vec::from_iter((1..=ITEMS).rev()));
+
+    let merged = crate::list_index::assert_linear(2 * ITEMS, || merge(&pod(&live), &pod(&applied), schema));
+
+    assert_eq!(merged, pod(&[&[0], &applied[..]].concat()));
+}

@@ -1,6 +1,5 @@
 //! Type-checks an apply configuration, with structured-merge-diff's errors.
 
-use std::collections::HashSet;
 use std::fmt;
 
 use serde_json::Value;
@@ -9,6 +8,7 @@ use super::set;
 use super::walk::{Shape, elements, shape};
 use crate::codec::{DecodeError, encode_json, json};
 use crate::go;
+use crate::list_index::ListIndex;
 use crate::schema::{Kind, ListType, Schema};
 
 /// The places where a value departs from its schema; at least one.
@@ -68,33 +68,54 @@ fn described(object: &Value) -> String {
 /// Returns the type errors of `config`, if any.
 pub fn check(config: &Value, schema: &Schema) -> Result<(), TypeErrors> {
     let mut errors = vec![];
-    walk(config, schema, "", &mut errors);
+    walk(config, schema, Place::Root, &mut errors);
     if errors.is_empty() { Ok(()) } else { Err(TypeErrors(errors)) }
 }
 
-fn walk(value: &Value, schema: &Schema, path: &str, errors: &mut Vec<TypeError>) {
+/// Where a value is. It becomes text only for an error.
+#[derive(Clone, Copy)]
+enum Place<'a> {
+    Root,
+    Member(&'a Place<'a>, &'a str),
+    Index(&'a Place<'a>, usize),
+    /// An item of a set or a map list, by its name in field sets.
+    Element(&'a Place<'a>, &'a str),
+}
+
+impl fmt::Display for Place<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Place::Root => Ok(()),
+            Place::Member(parent, name) => write!(f, "{parent}.{name}"),
+            Place::Index(parent, index) => write!(f, "{parent}[{index}]"),
+            Place::Element(parent, element) => write!(f, "{parent}{}", set::printed(element)),
+        }
+    }
+}
+
+fn walk(value: &Value, schema: &Schema, path: Place<'_>, errors: &mut Vec<TypeError>) {
     if value.is_null() {
         return;
     }
     let mut unexpected = |wanted: &'static str, got: String| {
-        errors.push(TypeError::Mistyped { path: path.into(), wanted, got })
+        errors.push(TypeError::Mistyped { path: path.to_string(), wanted, got })
     };
     match (&schema.kind, value) {
         (Kind::Object(_), Value::Object(members)) => {
             for (name, value) in members {
-                let path = format!("{path}.{name}");
+                let path = Place::Member(&path, name);
                 match schema.field(name) {
-                    Some(field) => walk(value, &field.schema, &path, errors),
+                    Some(field) => walk(value, &field.schema, path, errors),
                     // An object without declared fields accepts any; they are pruned later.
                     None if schema.preserves_unknown()
                         || schema.is_custom() && schema.fields().is_empty() => {}
-                    None => errors.push(TypeError::Undeclared { path }),
+                    None => errors.push(TypeError::Undeclared { path: path.to_string() }),
                 }
             }
         }
         (Kind::Map(values), Value::Object(members)) => {
             for (name, value) in members {
-                walk(value, values, &format!("{path}.{name}"), errors);
+                walk(value, values, Place::Member(&path, name), errors);
             }
         }
         (Kind::Object(_) | Kind::Map(_), other) => unexpected("map", format!("&{{{}}}", go::plain(other))),
@@ -128,37 +149,39 @@ fn walk_list(
     items: &Schema,
     kind: &ListType,
     schema: &Schema,
-    path: &str,
+    path: Place<'_>,
     errors: &mut Vec<TypeError>,
 ) {
     let shape = shape(Some(schema), value);
     let named = match shape {
         Shape::Leaf | Shape::Object(_) => {
             for (i, item) in list.iter().enumerate() {
-                walk(item, items, &format!("{path}[{i}]"), errors);
+                walk(item, items, Place::Index(&path, i), errors);
             }
             return;
         }
         Shape::Set | Shape::Keyed(..) => elements(shape, list),
     };
-    if let ListType::Map(keys) = kind {
+    // An item without an identity has no name.
+    if let ListType::Map(keys) = kind
+        && (named.len() < list.len() || !list.iter().all(Value::is_object))
+    {
         for (i, item) in list.iter().enumerate() {
             if item.is_object() && elements(shape, std::slice::from_ref(item)).is_empty() {
                 let key = keys.first().map_or("", |k| k).to_owned();
-                errors.push(TypeError::MissingKey { path: path.into(), index: i, key });
+                errors.push(TypeError::MissingKey { path: path.to_string(), index: i, key });
             } else if !item.is_object() {
-                errors.push(TypeError::NotAMap { path: path.into(), index: i });
+                errors.push(TypeError::NotAMap { path: path.to_string(), index: i });
             }
         }
     }
-    let mut seen = HashSet::new();
-    for (element, item, _) in named {
-        let shown = set::paths(&[(element.clone(), Value::Object(Default::default()))].into_iter().collect());
-        let shown = shown.concat();
-        if !seen.insert(element) {
-            errors.push(TypeError::DuplicateKey { path: path.into(), key: shown });
-            continue;
+
+    let index = ListIndex::new(named.iter().map(|(element, ..)| element));
+    for (position, (element, item, _)) in named.iter().enumerate() {
+        if index.repeats().binary_search(&position).is_ok() {
+            errors.push(TypeError::DuplicateKey { path: path.to_string(), key: set::printed(element) });
+        } else {
+            walk(item, items, Place::Element(&path, element), errors);
         }
-        walk(item, items, &format!("{path}{shown}"), errors);
     }
 }

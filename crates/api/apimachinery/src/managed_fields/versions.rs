@@ -111,6 +111,10 @@ impl Context<'_> {
         mine: &Entry,
         last: &Entry,
     ) -> Result<Value, Status> {
+        if last.api_version == mine.api_version && set::is_subset(&last.fields, &mine.fields) {
+            return Ok(merged);
+        }
+
         let (last_version, last_schema) = self.version_of(last);
         let last_fields = walk::with_named_fields(&last.fields, Some(last_schema));
         let mut result = self.converted(&merged, last_version)?.into_owned();

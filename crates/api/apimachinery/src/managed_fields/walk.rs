@@ -1,13 +1,14 @@
 //! Schema-driven traversals: collecting field sets, comparing, merging and removing.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 use smallvec::SmallVec;
 
 use super::set::{self, Set};
 use crate::codec::compact::needs_escapes;
+use crate::list_index::ListIndex;
 use crate::schema::{Kind, ListType, Schema};
 
 /// The granularity of a value. Without a schema, objects are granular and lists are atomic.
@@ -381,9 +382,11 @@ fn overlay(live: Option<&Value>, config: Option<&Value>, schema: Option<&Schema>
 
     match (shape(schema, config), config) {
         (Shape::Object(schema), Value::Object(theirs)) => {
-            let mut out = live.as_object().cloned().unwrap_or_default();
+            let untouched =
+                live.as_object().into_iter().flatten().filter(|(name, _)| !theirs.contains_key(*name));
+            let mut out: Map<_, _> = untouched.map(|(name, value)| (name.clone(), value.clone())).collect();
             for (name, value) in theirs {
-                let merged = overlay(out.get(name), Some(value), member(schema, name).0);
+                let merged = overlay(live.get(name), Some(value), member(schema, name).0);
                 out.insert(name.clone(), merged);
             }
             Value::Object(out)
@@ -400,41 +403,39 @@ fn overlay(live: Option<&Value>, config: Option<&Value>, schema: Option<&Schema>
 fn overlay_list(shape: Shape<'_>, ours: &[Value], theirs: &[Value]) -> Value {
     let ours = elements(shape, ours);
     let applied = elements(shape, theirs);
-    let in_applied = |element: &str| applied.iter().any(|(e, ..)| e == element);
-    let merged = |element: &str| -> Value {
-        let mut same = ours.iter().filter(|(e, ..)| e == element);
-        let ours = match (same.next(), same.next()) {
-            (Some((_, value, _)), None) => Some(*value),
-            _ => None,
-        };
-        let theirs = applied.iter().find(|(e, ..)| e == element);
-        match theirs {
-            Some((_, theirs, Some(schema))) => overlay(ours, Some(theirs), Some(schema)),
-            Some((_, theirs, None)) => (*theirs).clone(),
-            None => ours.cloned().unwrap_or_default(),
+    let in_live = ListIndex::new(ours.iter().map(|(element, ..)| element.as_str()));
+    let in_applied = ListIndex::new(applied.iter().map(|(element, ..)| element.as_str()));
+
+    let merged = |position: usize| -> Value {
+        let element = applied[position].0.as_str();
+        let (_, theirs, schema) = applied[in_applied.first(&element).unwrap_or(position)];
+        if schema.is_none() {
+            return theirs.clone();
         }
+
+        // Duplicates are replaced as one.
+        let mut same = in_live.positions(&element);
+        let only = same.next().filter(|_| same.next().is_none());
+        overlay(only.map(|position| ours[position].1), Some(theirs), schema)
     };
+
     let mut out = Vec::with_capacity(ours.len().max(applied.len()));
-    let in_live: BTreeSet<&String> = ours.iter().map(|(element, ..)| element).collect();
-    let mut next = applied.iter();
+    let mut shared =
+        (0..applied.len()).filter(|position| in_live.contains(&applied[*position].0.as_str())).peekable();
+    let mut next = 0;
     for (element, value, _) in &ours {
-        if !in_applied(element) {
+        if !in_applied.contains(&element.as_str()) {
             out.push((*value).clone());
             continue;
         }
+
         // An element of both lists keeps its place only if it is the next of them in the applied order.
-        if next.clone().map(|(e, ..)| e).find(|e| in_live.contains(e)) == Some(element) {
-            for (e, ..) in next.by_ref() {
-                out.push(merged(e));
-                if e == element {
-                    break;
-                }
-            }
+        if let Some(position) = shared.next_if(|position| applied[*position].0 == *element) {
+            out.extend((next..=position).map(merged));
+            next = position + 1;
         }
     }
-    for (e, ..) in next {
-        out.push(merged(e));
-    }
+    out.extend((next..applied.len()).map(merged));
     Value::Array(out)
 }
 

@@ -426,3 +426,28 @@ fn only_a_stored_rule_may_use_what_one_of_the_two_versions_lacks() {
         assert_eq!(errors(&schema, json!({}), None), [""; 0], "{rule}");
     }
 }
+
+#[test]
+#[cfg(debug_assertions)]
+fn rules_on_a_long_reordered_map_list_take_linear_steps() {
+    const ITEMS: usize = 1000;
+    let rule = serde_json::json!([{"rule": "self == oldSelf"}]);
+    let properties = serde_json::json!({"name": {"type": "string"}, "port": {"type": "integer"}});
+    let list = serde_json::json!({
+        "type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"],
+        "x-kubernetes-validations": rule,
+        "items": {"type": "object", "properties": properties, "x-kubernetes-validations": rule},
+    });
+    let rules = Rules::within(&list).unwrap();
+    let item = |number: usize| serde_json::json!({"name": format!("h{number}"), "port": number});
+    let old = Json::from_iter((0..ITEMS).map(item));
+    let mut new = Json::from_iter((0..ITEMS).rev().map(item));
+
+    // Indexes compare the two lists, and find each item's old value for the rule and for ratcheting.
+    let findings = apimachinery::list_index::assert_linear(6 * ITEMS, || rules.validate(&new, Some(&old)));
+    assert_eq!(findings.errors, []);
+
+    new[3]["port"] = 0.into();
+    let paths = Vec::from_iter(rules.validate(&new, Some(&old)).errors.into_iter().map(|error| error.path));
+    assert_eq!(paths, ["<nil>", "[3]"]);
+}
