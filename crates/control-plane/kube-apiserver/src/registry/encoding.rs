@@ -1,4 +1,4 @@
-//! Stored objects as bytes for clients, and as rows of tables.
+//! Stored objects as bytes for clients.
 
 use apimachinery::codec::protobuf;
 use apimachinery::object::Encoded;
@@ -24,12 +24,12 @@ pub fn complete(object: &mut Value, entry: &Entry) -> Result<(), Status> {
 pub fn has_protobuf(entry: &Entry, view: View) -> bool {
     match view {
         View::Whole => entry.strategy.protobuf_schema().is_some(),
-        View::Metadata => partial_schema().is_some(),
+        View::Metadata => metadata_schema().is_some(),
         View::Table => false,
     }
 }
 
-fn partial_schema() -> Option<&'static Schema> {
+pub fn metadata_schema() -> Option<&'static Schema> {
     apimachinery::schema::builtin("io.k8s.apimachinery.pkg.apis.meta.v1.PartialObjectMetadata")
 }
 

@@ -8,23 +8,18 @@ use apimachinery::field_path::Path;
 use apimachinery::object::{Attributes, Encoded};
 use apimachinery::status::{FieldError, Status};
 use bytes::Bytes;
-use futures::stream;
-use http::{HeaderValue, Response, StatusCode, header};
+use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use storage::{KeyRange, RangeRequest};
 
 use super::output::Show;
 use super::selection::Selection;
-use super::{Entry, Registry, encoding};
+use super::{Entry, Registry, chunks, encoding, views};
 use crate::cache::{Filter, ROOT};
 use crate::http::Body;
 use crate::http::negotiation::{Encoding, View};
 use crate::http::request_info::Query;
 use crate::http::respond;
-use crate::http::unread::Retained;
-
-/// Bytes a chunk of a streamed list grows to.
-const CHUNK_BYTES: usize = 64 << 10;
 
 /// Go's message for a `text` that is no number.
 pub fn not_a_number(function: &str, text: &str, error: &std::num::ParseIntError) -> String {
@@ -329,48 +324,36 @@ fn list_metadata(page: &Page) -> Value {
     metadata
 }
 
-/// What a protobuf list of the objects holds, straight from the stored bytes; `None` where nothing is known of the kind's messages.
-async fn protobuf_messages(show: Show<'_>, items: &[Arc<Encoded>]) -> Result<Option<Vec<Bytes>>, Status> {
-    /// Items between which others get their turn: about a millisecond.
-    const TURN: usize = 128;
-    let Some(schema) = show.entry.strategy.schema() else { return Ok(None) };
-    let stored = encoding::message_schema(show.entry);
-    let mut messages = Vec::with_capacity(items.len());
-    for (i, object) in items.iter().enumerate() {
-        messages.push(match stored {
-            Some(schema) => object.to_kept_message(schema).map_err(Status::internal)?,
-            None => protobuf::encode_message(&show.value(object)?, schema).into(),
-        });
-        if i % TURN == TURN - 1 {
-            tokio::task::yield_now().await;
-        }
-    }
-    Ok(Some(messages))
-}
-
 /// The answer with a page.
 pub async fn response(show: Show<'_>, page: Page) -> Result<Response<Body>, Status> {
     let mut metadata = list_metadata(&page);
+    if show.accept.view != View::Whole {
+        return views::list(&show, page.items, &metadata).await;
+    }
+
     let strategy = &show.entry.strategy;
-    if strategy.is_unstructured() && show.accept.view == View::Whole && page.next.is_none() {
+    if strategy.is_unstructured() && page.next.is_none() {
         // Lists without a type say so when they are complete.
         metadata["continue"] = "".into();
     }
-    let (kind, api_version) = match show.accept.view {
-        View::Whole => (show.entry.list_kind.clone(), show.entry.api_version()),
-        View::Metadata => ("PartialObjectMetadataList".to_owned(), show.accept.view_version().to_owned()),
-        View::Table => {
-            // One by one: all of them together, decoded, can take many times the memory of their rows.
-            let rows: Result<_, Status> = page.items.iter().map(|o| Ok(show.row(&show.value(o)?))).collect();
-            let mut rows: Vec<Value> = rows?;
-            if show.entry.rules.resource == "storageclasses" {
-                let classes: Result<Vec<Value>, Status> = page.items.iter().map(|o| show.value(o)).collect();
-                api::table::mark_effective_default(&mut rows, &classes?);
-            }
-            let table = show.table(rows, metadata);
-            return Ok(respond::value(StatusCode::OK, &table, show.accept));
-        }
-    };
+    let (kind, api_version) = (&show.entry.list_kind, show.entry.api_version());
+
+    if show.accept.encoding == Encoding::Protobuf
+        && let Some(schema) = strategy.schema()
+    {
+        let stored = encoding::message_schema(show.entry);
+        let message = |object: Arc<Encoded>| match stored {
+            Some(schema) => object.to_kept_message(schema).map_err(Status::internal),
+            None => Ok(protobuf::encode_message(&show.value(&object)?, schema).into()),
+        };
+        return chunks::protobuf_list(
+            &api_version,
+            kind,
+            &metadata,
+            chunks::in_turns(page.items, message).await?,
+        );
+    }
+
     if show.is_verbatim() && page.items.iter().all(|object| strategy.is_current(object)) {
         let head = format!(
             "{{\"kind\":{},\"apiVersion\":{},\"metadata\":{metadata},\"items\":[",
@@ -381,143 +364,32 @@ pub async fn response(show: Show<'_>, page: Page) -> Result<Response<Body>, Stat
             false => format!("{{\"kind\":{},\"apiVersion\":{},", json!(show.entry.kind), json!(api_version)),
             true => String::new(),
         };
-        // An object that the cache has too takes no memory of its own.
-        let own = page.items.iter().filter(|object| Arc::strong_count(object) == 1);
-        let retained = size_of_val(&page.items[..]) + own.map(|object| object.body.len()).sum::<usize>();
 
-        let mut response = Response::new(stream_items(head.into_bytes(), item_head.into_bytes(), page.items));
-        response.extensions_mut().insert(Retained(retained));
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        return Ok(response);
+        let retained = chunks::retained(&page.items);
+        return chunks::json_list(head.into_bytes(), page.items, retained, move |object, out| {
+            object.write_item(item_head.as_bytes(), out);
+            Ok(())
+        });
     }
-    if show.accept.encoding == Encoding::Protobuf
-        && show.accept.view == View::Whole
-        && let Some(messages) = protobuf_messages(show, &page.items).await?
-    {
-        let lengths = messages.iter().map(Bytes::len);
-        let head = protobuf::list_head(&api_version, &kind, &metadata, lengths);
-        let own = messages.iter().filter(|message| message.is_unique());
-        let retained = size_of_val(&messages[..]) + own.map(Bytes::len).sum::<usize>();
 
-        let mut response = Response::new(stream_messages(head, messages));
-        response.extensions_mut().insert(Retained(retained));
-        let content_type = HeaderValue::from_static(Encoding::Protobuf.content_type());
-        response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-        return Ok(response);
-    }
-    let mut items = Vec::with_capacity(page.items.len());
-    for object in &page.items {
-        let mut item = show.single(object)?;
-        if show.accept.view == View::Whole
-            && !strategy.is_unstructured()
-            && let Some(members) = item.as_object_mut()
-        {
+    let item = |object: Arc<Encoded>| {
+        let mut item = show.value(&object)?;
+        if let Some(members) = item.as_object_mut().filter(|_| !strategy.is_unstructured()) {
             // The list says it for all of them.
             members.remove("kind");
             members.remove("apiVersion");
         }
-        items.push(item);
-    }
+        Ok(item)
+    };
     let mut list = json!({"kind": kind, "apiVersion": api_version, "metadata": metadata});
     // Not within the macro, which would copy them.
-    list["items"] = items.into();
+    list["items"] = chunks::in_turns(page.items, item).await?.into();
     Ok(respond::value(StatusCode::OK, &list, show.accept))
-}
-
-/// The list, made as the client takes it. Items begin with `item_head`, which is left out of them.
-fn stream_items(head: Vec<u8>, item_head: Vec<u8>, items: Vec<Arc<Encoded>>) -> Body {
-    let size: usize = items.iter().map(|o| o.body.len() + 40).sum::<usize>() + head.len() + 3;
-    let (mut items, mut first) = (items.into_iter(), true);
-    in_chunks(head, size, move |out, limit| {
-        let done = fill(out, &item_head, &mut items, limit, first);
-        first = false;
-        done
-    })
-}
-
-/// As [`stream_items`] for protobuf; `head` has the messages' length already.
-fn stream_messages(head: Vec<u8>, messages: Vec<Bytes>) -> Body {
-    let size: usize = messages.iter().map(|m| m.len() + 8).sum::<usize>() + head.len() + 8;
-    let mut messages = messages.into_iter();
-    in_chunks(head, size, move |out, limit| {
-        while out.len() < limit {
-            let Some(message) = messages.next() else {
-                protobuf::put_list_end(out);
-                return true;
-            };
-            protobuf::put_list_item(out, &message);
-        }
-        false
-    })
-}
-
-/// `head` and what `fill` appends up to a length, until it says that this was all: in chunks, or whole where `size`, which it
-/// will not exceed by much, is small.
-fn in_chunks(
-    head: Vec<u8>,
-    size: usize,
-    mut fill: impl FnMut(&mut Vec<u8>, usize) -> bool + Send + 'static,
-) -> Body {
-    let mut out = head;
-    if size <= CHUNK_BYTES {
-        out.reserve(size - out.len());
-        let done = fill(&mut out, usize::MAX);
-        debug_assert!(done);
-        return Body::full(out);
-    }
-    let mut state = Some(out);
-    Body::stream(stream::iter(std::iter::from_fn(move || {
-        let mut out = state.take()?;
-        out.reserve(CHUNK_BYTES + (8 << 10));
-        if !fill(&mut out, CHUNK_BYTES) {
-            state = Some(Vec::new());
-        }
-        Some(Ok(Bytes::from(out)))
-    })))
-}
-
-/// Appends objects until `limit`; true when the list is complete.
-fn fill(
-    out: &mut Vec<u8>,
-    item_head: &[u8],
-    items: &mut std::vec::IntoIter<Arc<Encoded>>,
-    limit: usize,
-    mut first: bool,
-) -> bool {
-    while out.len() < limit {
-        let Some(object) = items.next() else {
-            out.extend_from_slice(b"]}\n");
-            return true;
-        };
-        if !first {
-            out.push(b',');
-        }
-        first = false;
-        object.write_item(item_head, out);
-    }
-    false
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn streams_lists_of_any_length() {
-        for n in [0, 1, 2, 3000] {
-            let items: Vec<Arc<Encoded>> = (0..n)
-                .map(|i| {
-                    let body =
-                        format!("{{\"metadata\":{{\"name\":\"n{i}\"}},\"data\":\"{}\"}}", "x".repeat(100));
-                    Arc::new(Encoded::new(body.into(), 5, |_| vec![]).unwrap())
-                })
-                .collect();
-            let body = stream_items(b"{\"items\":[".to_vec(), Vec::new(), items);
-            let bytes = body.collect(usize::MAX).await.unwrap();
-            let value: Value = serde_json::from_slice(&bytes).unwrap();
-            assert_eq!(value["items"].as_array().unwrap().len(), n);
-        }
-    }
 
     #[test]
     fn a_list_of_any_state_has_no_pages() {

@@ -5,6 +5,7 @@
 pub mod access;
 mod allocation;
 pub mod budgets;
+mod chunks;
 pub mod committed;
 pub mod compaction;
 pub mod component_status;
@@ -26,6 +27,7 @@ pub(crate) mod testing;
 mod uninterrupted;
 mod unsafe_delete;
 pub mod verbs;
+mod views;
 pub mod watching;
 pub mod write;
 

@@ -1,5 +1,4 @@
-//! Objects in the form that clients request: in another version, as metadata alone, as table rows; in JSON, YAML or
-//! protobuf.
+//! Objects in the form that clients request: in another version, and in JSON, YAML or protobuf.
 
 use std::sync::Arc;
 
@@ -8,9 +7,9 @@ use apimachinery::status::Status;
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use jiff::Timestamp;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
-use super::{Entry, encoding, meta};
+use super::{Entry, encoding, views};
 use crate::http::Body;
 use crate::http::negotiation::{Accept, Encoding, View};
 use crate::http::respond;
@@ -61,31 +60,19 @@ impl Show<'_> {
 
     /// The object in the version of the request.
     pub fn value(&self, object: &Encoded) -> Result<Value, Status> {
-        let value: Value = if object.splice == 0 || object.resource_version == 0 {
-            serde_json::from_slice(&object.body).map_err(Status::internal)?
-        } else {
-            object.to_value().map_err(Status::internal)?
+        let mut value: Value = match object.has_resource_version() {
+            true => object.to_value().map_err(Status::internal)?,
+            false => serde_json::from_slice(&object.body).map_err(Status::internal)?,
         };
-        self.converted(value)
-    }
-
-    fn converted(&self, mut value: Value) -> Result<Value, Status> {
         from_storage(self.entry, &mut value)?;
         Ok(value)
     }
 
-    /// The object as it appears by itself or in a watch event.
-    pub fn single(&self, object: &Encoded) -> Result<Value, Status> {
-        let value = self.value(object)?;
-        Ok(match self.accept.view {
-            View::Whole => value,
-            View::Metadata => partial(&value, self.accept.view_version()),
-            View::Table => self.table_of_one(&value),
-        })
-    }
-
     /// The answer with one object.
     pub fn response(&self, code: StatusCode, object: &Encoded) -> Result<Response<Body>, Status> {
+        if self.accept.view != View::Whole {
+            return views::response(self, code, object);
+        }
         if self.is_verbatim() && self.entry.strategy.is_current(object) {
             // One piece, small objects copied: every piece is a frame of its own.
             let body = if object.body.len() <= COPIED_BYTES_MAX {
@@ -102,63 +89,14 @@ impl Show<'_> {
             return Ok(response);
         }
         if self.accept.encoding == Encoding::Protobuf
-            && self.accept.view == View::Whole
-            && object.splice > 0
-            && object.resource_version > 0
+            && object.has_resource_version()
             && let Some(schema) = encoding::message_schema(self.entry)
             && let Some(bytes) = encoding::protobuf_object(self.entry, object, schema)
         {
             return Ok(respond::bytes_response(code, Encoding::Protobuf.content_type(), bytes));
         }
-        Ok(respond::value(code, &self.single(object)?, self.accept))
+        Ok(respond::value(code, &self.value(object)?, self.accept))
     }
-
-    /// A Table of [rows](Self::row).
-    pub fn table(&self, rows: Vec<Value>, metadata: Value) -> Value {
-        let mut table = json!({
-            "kind": "Table",
-            "apiVersion": self.accept.view_version(),
-            "metadata": metadata,
-            "columnDefinitions": self.entry.strategy.columns(),
-        });
-        // Not within the macro, which would copy them.
-        table["rows"] = rows.into();
-        table
-    }
-
-    /// A Table of one object, which is in the version of the request.
-    pub fn table_of_one(&self, object: &Value) -> Value {
-        let metadata = json!({"resourceVersion": meta::text(object, "resourceVersion")});
-        self.table(vec![self.row(object)], metadata)
-    }
-
-    pub fn row(&self, object: &Value) -> Value {
-        let strategy = &self.entry.strategy;
-        let mut row = Map::new();
-        row.insert("cells".to_owned(), strategy.cells(object, self.now).into());
-        if let Some(conditions) = strategy.row_conditions(object) {
-            row.insert("conditions".to_owned(), conditions);
-        }
-        match self.include {
-            IncludeObject::None => {}
-            IncludeObject::Metadata => {
-                row.insert("object".to_owned(), partial(object, self.accept.view_version()));
-            }
-            IncludeObject::Object => {
-                row.insert("object".to_owned(), object.clone());
-            }
-        }
-        Value::Object(row)
-    }
-}
-
-/// `metav1.PartialObjectMetadata` of an object.
-pub fn partial(object: &Value, api_version: &str) -> Value {
-    json!({
-        "kind": "PartialObjectMetadata",
-        "apiVersion": api_version,
-        "metadata": object["metadata"],
-    })
 }
 
 /// Turns a stored object into the version of `entry`.

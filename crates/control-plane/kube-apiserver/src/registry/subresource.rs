@@ -7,9 +7,9 @@ use apimachinery::status::Status;
 use http::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 
-use super::output::{Show, partial};
+use super::output::Show;
 use super::write::{Change, Write};
-use super::{Entry, Registry, component_status, eviction, meta, verbs};
+use super::{Entry, Registry, component_status, eviction, meta, verbs, views};
 use crate::admission::versions::VersionsOf;
 use crate::aggregate::aggregate;
 use crate::encode::decoding::{self, Shape};
@@ -84,28 +84,22 @@ pub async fn serve_unstored(
             let (labels, fields) = (call.info.label_selector.as_deref(), call.info.field_selector.as_deref());
             let found = component_status::list(&server.control_plane(), entry, labels, fields).await?;
             let show = call.show(entry, registry)?;
-            let value = match show.accept.view {
-                View::Table => show.table(found.iter().map(|o| show.row(o)).collect(), json!({})),
-                View::Metadata => {
-                    let version = show.accept.view_version();
-                    let items: Vec<Value> = found.iter().map(|o| partial(o, version)).collect();
-                    json!({"kind": "PartialObjectMetadataList", "apiVersion": version, "metadata": {}, "items": items})
-                }
-                View::Whole => {
-                    json!({"kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": found})
-                }
-            };
-            Ok(respond::value(StatusCode::OK, &value, show.accept))
+            if show.accept.view != View::Whole {
+                return views::list(&show, found.iter().map(views::computed).collect(), &json!({})).await;
+            }
+            let list =
+                json!({"kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": found});
+            Ok(respond::value(StatusCode::OK, &list, show.accept))
         }
         ("", "componentstatuses", "get") => {
             let found = component_status::get(&server.control_plane(), &call.info.name).await?;
             let show = call.show(entry, registry)?;
-            let value = match show.accept.view {
-                View::Table => show.table_of_one(&found),
-                View::Metadata => partial(&found, show.accept.view_version()),
-                View::Whole => found,
-            };
-            Ok(respond::value(StatusCode::OK, &value, show.accept))
+            match show.accept.view {
+                View::Whole => Ok(respond::value(StatusCode::OK, &found, show.accept)),
+                View::Table | View::Metadata => {
+                    views::response(&show, StatusCode::OK, &views::computed(&found))
+                }
+            }
         }
         (_, _, "create") => {
             let accept = call.accept(false)?;

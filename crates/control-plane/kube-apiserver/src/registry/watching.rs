@@ -20,7 +20,7 @@ use super::list::{not_a_number, parse_version};
 use super::output::{IncludeObject, Show};
 use super::redefinition::definition_changed;
 use super::selection::Selection;
-use super::{Entry, Registry, encoding};
+use super::{Entry, Registry, encoding, views};
 use crate::backlog::Account;
 use crate::cache::events::{json_event_pieces, write_json_event};
 use crate::cache::{EventKind, Frame, Next, Start, Unwatchable, Watcher};
@@ -165,17 +165,17 @@ impl Encoder {
         {
             return encoding::protobuf_event(kind.name(), &self.entry, object, schema);
         }
-        let mut value = match self.show().single(object) {
-            Ok(value) => value,
-            Err(error) => return self.fail(&error),
-        };
-        if self.accept.view == View::Table {
-            if self.columns_sent {
-                value["columnDefinitions"] = Value::Null;
+
+        let event = match self.accept.view {
+            View::Whole => {
+                self.show().value(object).map(|value| encode::encode_event(kind.name(), &value, self.accept))
             }
-            self.columns_sent = true;
-        }
-        encode::encode_event(kind.name(), &value, self.accept)
+            View::Table | View::Metadata => {
+                let with_columns = !std::mem::replace(&mut self.columns_sent, true);
+                views::event(&self.show(), kind.name(), object, with_columns).map(Some)
+            }
+        };
+        event.unwrap_or_else(|error| self.fail(&error))
     }
 
     fn bookmark(&self, revision: u64, initial_end: bool) -> Option<Bytes> {
@@ -194,8 +194,10 @@ impl Encoder {
                 json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata})
             }
             View::Table => {
-                let object = json!({"kind": self.entry.kind, "apiVersion": self.entry.api_version(), "metadata": metadata});
-                let row = json!({"cells": [], "object": super::output::partial(&object, self.accept.view_version())});
+                let version = self.accept.view_version();
+                let object =
+                    json!({"kind": "PartialObjectMetadata", "apiVersion": version, "metadata": metadata});
+                let row = json!({"cells": [], "object": object});
                 json!({"kind": "Table", "apiVersion": "meta.k8s.io/v1",
                     "metadata": {"resourceVersion": revision.to_string()}, "columnDefinitions": null, "rows": [row]})
             }

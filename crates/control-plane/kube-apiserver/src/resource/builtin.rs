@@ -1,10 +1,11 @@
 //! The built-in resources: rows of [`Rules`], in the versions that the tables of `apimachinery` name.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use api::features::Features;
 use api::scale::Scale;
 use api::strategy::{Errors, Rules};
+use apimachinery::codec::projection::Projection;
 use apimachinery::resources::{self, ResourceInfo, api_version};
 use apimachinery::schema::Schema;
 use apimachinery::status::Status;
@@ -29,6 +30,8 @@ pub struct BuiltIn {
     features: Features,
     /// Whether PodGroups are served.
     has_groups: bool,
+    /// Made for the first table.
+    projection: OnceLock<Projection>,
 }
 
 /// Turns an object of a built-in kind into the version `to`.
@@ -65,6 +68,7 @@ impl BuiltIn {
             storage_api_version: api_version(storage_group, info.storage_version()),
             features,
             has_groups,
+            projection: OnceLock::new(),
         }
     }
 
@@ -206,14 +210,12 @@ impl Resource for BuiltIn {
         api::table::columns(group, resource).iter().map(column).collect()
     }
 
+    fn projection(&self) -> &Projection {
+        self.projection.get_or_init(|| api::table::projection(self.storage_group, self.info.resource))
+    }
+
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let (group, resource) = (self.storage_group, self.info.resource);
-        if self.works_in_request_version() {
-            return api::table::row(group, resource, object, now);
-        }
-        let mut stored = object.clone();
-        api::convert::convert(&mut stored, group, self.info.storage_version());
-        api::table::row(group, resource, &stored, now)
+        api::table::row(self.storage_group, self.info.resource, object, now)
     }
 
     fn row_conditions(&self, object: &Value) -> Option<Value> {

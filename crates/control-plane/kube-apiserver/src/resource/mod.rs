@@ -11,6 +11,7 @@ pub mod table;
 
 use api::scale::Scale;
 use api::strategy::Errors;
+use apimachinery::codec::projection::Projection;
 use apimachinery::object::Encoded;
 use apimachinery::schema::Schema;
 use apimachinery::selector::FieldSelector;
@@ -124,7 +125,9 @@ pub trait Resource: Send + Sync + 'static {
     }
     /// The column definitions of its table.
     fn columns(&self) -> Vec<Value>;
-    /// The cells of an object in this version.
+    /// The members of an object in its working form that its row is made from.
+    fn projection(&self) -> &Projection;
+    /// The cells of an object in its working form.
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value>;
     /// The conditions of an object's row, such as that a pod has completed.
     fn row_conditions(&self, _object: &Value) -> Option<Value> {

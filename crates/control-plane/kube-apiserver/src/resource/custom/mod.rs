@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use api::scale::Scale;
 use api::strategy::{DEFAULT, Errors, Rules};
 use api::table::custom::CustomTable;
+use apimachinery::codec::projection::Projection;
 use apimachinery::field_path::Path;
 use apimachinery::object::Encoded;
 use apimachinery::schema::Schema;
@@ -476,6 +477,10 @@ impl Resource for CustomResource {
 
     fn columns(&self) -> Vec<Value> {
         self.table.columns.clone()
+    }
+
+    fn projection(&self) -> &Projection {
+        &self.table.projection
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
