@@ -24,10 +24,10 @@ pub fn is_review(request: &AdmissionRequest<'_>) -> bool {
 
 /// Admission configuration objects are exempt from stored webhooks and policies; otherwise a broken one could not be
 /// repaired. Those from files do apply to them.
-pub fn is_exempt(request: &AdmissionRequest<'_>) -> bool {
-    request.group == "admissionregistration.k8s.io"
+pub fn is_exempt(group: &str, resource: &str) -> bool {
+    group == "admissionregistration.k8s.io"
         && matches!(
-            request.resource,
+            resource,
             "validatingwebhookconfigurations"
                 | "mutatingwebhookconfigurations"
                 | "validatingadmissionpolicies"

@@ -3,25 +3,21 @@
 mod compiled;
 pub(super) mod param_access;
 mod params;
+mod source;
 pub mod type_checking;
-
-use std::sync::Arc;
 
 use apimachinery::limits::Extent;
 use apimachinery::patch::json::{JsonPatch, PatchError};
 use apimachinery::status::{Cause, FieldError, Status};
 use apimachinery::{managed_fields, patch, schema};
-use arc_swap::ArcSwap;
-use erased::Sort;
 use serde_json::{Value, json};
 
 use self::compiled::{Evaluation, Expressions, Known, Mutation, Validation};
+use self::source::{Bound, Policy, Source};
 use super::conditions::{ConditionError, RequestVariables, hold};
-use super::derived::{Derived, InForce};
 use super::matching::{self, SelectorError};
 use super::{Context, items, refuse};
 use crate::interfaces::{AdmissionRequest, AdmissionTarget, Presented};
-use crate::resource::meta;
 
 const GROUP: &str = "admissionregistration.k8s.io";
 /// The maximum length of a `messageExpression` result.
@@ -29,71 +25,6 @@ const MESSAGE_BYTES_MAX: usize = 5 << 10;
 const ANNOTATION_BYTES_MAX: usize = 10 << 10;
 const FAILURES_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_failure";
 const AUDITED_FAILURES_MAX: usize = 50;
-
-/// A policy with the bindings that use it.
-struct Policy {
-    name: String,
-    spec: Value,
-    expressions: Expressions,
-    bindings: Vec<(String, Value)>,
-}
-
-impl Policy {
-    fn ignores_failures(&self) -> bool {
-        self.spec["failurePolicy"] == "Ignore"
-    }
-}
-
-/// The policies of one kind, read again when they or their bindings change.
-struct Source {
-    policies: &'static str,
-    bindings: &'static str,
-    cached: Derived<Vec<Policy>>,
-    from_files: ArcSwap<Vec<Policy>>,
-}
-
-impl Source {
-    fn new(policies: &'static str, bindings: &'static str) -> Source {
-        Source { policies, bindings, cached: Derived::default(), from_files: ArcSwap::default() }
-    }
-
-    fn load(&self, context: &Context, with_stored: bool) -> Result<InForce<Policy>, Status> {
-        let resources = [self.policies, self.bindings];
-        let stored = || self.cached.get(&*context.objects, GROUP, &resources, &|| self.compile(context));
-        Ok(InForce { from_files: self.from_files.load(), stored: with_stored.then(stored).transpose()? })
-    }
-
-    fn compile(&self, context: &Context) -> Result<Vec<Policy>, Status> {
-        let list = |resource: &str| -> Result<Vec<(String, Value)>, Status> {
-            let objects = context.objects.try_list(GROUP, resource, None)?;
-            let mut out: Vec<(String, Value)> = objects
-                .iter()
-                .filter_map(|o| {
-                    let value: Value = serde_json::from_slice(&o.body).ok()?;
-                    Some((o.name().to_owned(), value["spec"].clone()))
-                })
-                .collect();
-            out.order_by(|a, b| a.0.cmp(&b.0));
-            Ok(out)
-        };
-        let bindings = list(self.bindings)?;
-        Ok(bound(list(self.policies)?, &bindings))
-    }
-}
-
-/// Compiles the policies that have a binding; the others do nothing. Both are given by name and spec.
-fn bound(policies: Vec<(String, Value)>, bindings: &[(String, Value)]) -> Vec<Policy> {
-    let policies = policies.into_iter().filter_map(|(name, spec)| {
-        let own = bindings.iter().filter(|(_, b)| b["policyName"] == name.as_str()).cloned();
-        let bindings: Vec<(String, Value)> = own.collect();
-        if bindings.is_empty() {
-            return None;
-        }
-        let expressions = Expressions::new(&spec, &Known::default());
-        Some(Policy { name, spec, expressions, bindings })
-    });
-    policies.collect()
-}
 
 /// Validates a policy's expressions on write.
 pub(super) fn check(spec: &Value, stored: expression::Stored<'_>) -> Vec<FieldError> {
@@ -170,7 +101,7 @@ fn validations<'a>(
     annotations: &mut Annotations,
 ) -> Vec<Finding> {
     let mut out = Vec::new();
-    for (index, validation) in policy.expressions.validations.iter().enumerate() {
+    for (index, validation) in policy.expressions().validations.iter().enumerate() {
         let failed = match evaluation.value(&validation.rule) {
             Ok(expression::Value::Bool(true)) => continue,
             Ok(_) => None,
@@ -189,7 +120,7 @@ fn validations<'a>(
         };
         out.push(Finding { message, reason, index, always_denies: false });
     }
-    for (key, rule) in &policy.expressions.annotations {
+    for (key, rule) in &policy.expressions().annotations {
         match evaluation.value(rule) {
             Ok(expression::Value::Null) => {}
             Ok(value) => {
@@ -241,27 +172,28 @@ struct Use<'a> {
 /// The policy's bindings that match a request; `Err` describes an invalid selector in the policy itself.
 fn uses<'a>(
     context: &Context,
-    policy: &'a Policy,
+    Bound { policy, bindings }: &'a Bound,
     request: &AdmissionRequest<'_>,
 ) -> Result<Option<(Presented, Vec<Use<'a>>)>, SelectorError> {
     let Some(presented) = selects(context, &policy.spec["matchConstraints"], request)? else {
         return Ok(None);
     };
     let mut out = Vec::new();
-    for (binding, spec) in &policy.bindings {
+    for binding in bindings {
+        let spec = &binding.spec;
         let params = match selects(context, &spec["matchResources"], request) {
             Ok(None) => continue,
             Ok(Some(_)) => params::find(context, &policy.spec["paramKind"], &spec["paramRef"], request)
                 .map_err(|why| why.to_string()),
             Err(why) => Err(why.to_string()),
         };
-        out.push(Use { binding, spec, params });
+        out.push(Use { binding: &binding.name, spec, params });
     }
     Ok((!out.is_empty()).then_some((presented, out)))
 }
 
 fn conditions_hold(policy: &Policy, activation: &expression::Variables<'_>) -> Result<bool, ConditionError> {
-    hold(policy.expressions.conditions.iter().map(|c| (c.source.as_str(), c.program.clone())), activation)
+    hold(policy.expressions().conditions.iter().map(|c| (c.source.as_str(), c.program.clone())), activation)
 }
 
 pub struct Policies {
@@ -281,25 +213,21 @@ impl Default for Policies {
 impl Policies {
     /// Replaces the mutating or the validating policies that come from files. `objects` has their bindings too.
     pub(super) fn set_manifests(&self, mutating: bool, objects: &[Value]) {
-        let specs =
-            objects.iter().map(|object| (meta::text(object, "name").to_owned(), object["spec"].clone()));
-        let (bindings, policies): (Vec<_>, Vec<_>) =
-            specs.partition(|(_, spec)| spec["policyName"].is_string());
-
         let source = if mutating { &self.mutating } else { &self.validating };
-        source.from_files.store(Arc::new(bound(policies, &bindings)));
+        source.set_manifests(objects);
     }
 
     pub fn validate(&self, context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         if matching::is_review(request) {
             return Ok(());
         }
-        let policies = self.validating.load(context, !matching::is_exempt(request))?;
+        let policies =
+            self.validating.load(context, !matching::is_exempt(request.group, request.resource))?;
         let mut refusal: Option<Status> = None;
         let mut warnings: Vec<String> = Vec::new();
         let mut audited: Vec<Value> = Vec::new();
-        for policy in policies.iter() {
-            let (presented, uses) = match uses(context, policy, request) {
+        for bound @ Bound { policy, .. } in policies.iter() {
+            let (presented, uses) = match uses(context, bound, request) {
                 Ok(Some(found)) => found,
                 Ok(None) => continue,
                 Err(_) if policy.ignores_failures() => continue,
@@ -330,7 +258,7 @@ impl Policies {
                         Ok(false) => continue,
                         Ok(true) => validations(
                             policy,
-                            &Evaluation::new(&policy.expressions, variables),
+                            &Evaluation::new(policy.expressions(), variables),
                             &mut annotations,
                         ),
                         Err(_) if policy.ignores_failures() => continue,
@@ -387,13 +315,14 @@ impl Policies {
     /// Whether the rules of any policy with a binding may match such a write. Bindings can only narrow them.
     /// A policy that cannot be read may.
     pub fn may_match(&self, context: &Context, target: &AdmissionTarget<'_>) -> bool {
-        let matches = |policy: &Policy| {
+        let matches = |Bound { policy, .. }: &Bound| {
             let mut rules = items(&policy.spec["matchConstraints"], "resourceRules");
             rules.len() == 0 || rules.any(|rule| matching::may_match(rule, target))
         };
+        let with_stored = !matching::is_exempt(target.group, target.resource);
         [&self.validating, &self.mutating]
             .iter()
-            .any(|source| source.load(context, true).ok().is_none_or(|all| all.iter().any(matches)))
+            .any(|source| source.load(context, with_stored).ok().is_none_or(|all| all.iter().any(matches)))
     }
 
     /// Applies the mutating policies and returns whether the object changed. On reinvocation only policies that request
@@ -407,10 +336,11 @@ impl Policies {
         if matching::is_review(request) || !request.object.is_object() {
             return Ok(false);
         }
-        let policies = self.mutating.load(context, !matching::is_exempt(request))?;
+        let policies = self.mutating.load(context, !matching::is_exempt(request.group, request.resource))?;
         let mut changed = false;
         let mut failures: Vec<String> = Vec::new();
-        for policy in policies.iter().filter(|p| !second || p.spec["reinvocationPolicy"] == "IfNeeded") {
+        let is_due = |bound: &&Bound| !second || bound.policy.spec["reinvocationPolicy"] == "IfNeeded";
+        for bound @ Bound { policy, .. } in policies.iter().filter(is_due) {
             let mut fail = |binding: Option<&str>, why: String| {
                 if policy.ignores_failures() {
                     return;
@@ -422,7 +352,7 @@ impl Policies {
                     None => format!("policy {:?} denied request: {why}", policy.name),
                 });
             };
-            let (presented, uses) = match uses(context, policy, request) {
+            let (presented, uses) = match uses(context, bound, request) {
                 Ok(Some(found)) => found,
                 Ok(None) => continue,
                 Err(why) => {
@@ -464,7 +394,7 @@ fn apply(
     request: &mut AdmissionRequest<'_>,
 ) -> Result<bool, String> {
     let before = request.object.clone();
-    for (i, mutation) in policy.expressions.mutations.iter().enumerate() {
+    for (i, mutation) in policy.expressions().mutations.iter().enumerate() {
         let activation =
             RequestVariables::new(context, presented, request).map_err(|status| status.message)?;
         let mut variables = activation.variables();
@@ -472,7 +402,7 @@ fn apply(
         if i == 0 && !conditions_hold(policy, &variables).map_err(|why| why.to_string())? {
             return Ok(false);
         }
-        let evaluation = Evaluation::new(&policy.expressions, variables);
+        let evaluation = Evaluation::new(policy.expressions(), variables);
         match mutated(&evaluation, mutation, &activation.object, presented, request) {
             Ok(Some(object)) => *request.object = object,
             Ok(None) => {}

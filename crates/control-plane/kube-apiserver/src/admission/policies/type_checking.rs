@@ -1,6 +1,6 @@
 //! Type-checks validating policies against the kinds they match, for the warnings in a policy's status.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -94,15 +94,25 @@ pub fn warnings(spec: &Value, table: &Table) -> Vec<Value> {
 pub async fn run(registry: Arc<Registry>, shutdown: CancellationToken) {
     let access = Access(registry.clone());
     let mut changes = access.changes(super::GROUP, RESOURCE);
+    // The revisions of the policies whose status is current, which need not be decoded again.
+    let mut current = HashSet::new();
     loop {
         changes.mark_unchanged();
         let mut settled = true;
-        for policy in access.list(super::GROUP, RESOURCE, None) {
-            let Ok(mut policy) = policy.to_value() else { continue };
-            let generation = policy["metadata"]["generation"].clone();
-            if policy["status"]["observedGeneration"] == generation {
+        let known = std::mem::take(&mut current);
+        for stored in access.list(super::GROUP, RESOURCE, None) {
+            if known.contains(&stored.resource_version) {
+                current.insert(stored.resource_version);
                 continue;
             }
+
+            let Ok(mut policy) = stored.to_value() else { continue };
+            let generation = policy["metadata"]["generation"].clone();
+            if policy["status"]["observedGeneration"] == generation {
+                current.insert(stored.resource_version);
+                continue;
+            }
+
             let warnings = warnings(&policy["spec"], &registry.table.load());
             policy["status"]["observedGeneration"] = generation;
             policy["status"]["typeChecking"] =

@@ -14,12 +14,11 @@ use apimachinery::status::Status;
 use arc_swap::ArcSwap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use erased::Sort;
 use futures::future::join_all;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::derived::{Derived, InForce};
+use super::derived::{Derived, Each, InForce};
 use super::description::describe;
 use super::matching;
 use super::metrics::{CallOutcome, Step};
@@ -51,11 +50,13 @@ impl Hook {
     }
 }
 
-/// The hooks of one configuration resource, read again when it changes.
+type Hooks = Vec<Arc<Hook>>;
+
+/// The hooks of one configuration resource, which follow its objects.
 struct Source {
     resource: &'static str,
-    cached: Derived<Vec<Hook>>,
-    from_files: ArcSwap<Vec<Hook>>,
+    cached: Derived<Hooks, Each<Hooks>>,
+    from_files: ArcSwap<Hooks>,
 }
 
 impl Source {
@@ -63,32 +64,26 @@ impl Source {
         Source { resource, cached: Derived::default(), from_files: ArcSwap::default() }
     }
 
-    fn hooks(&self, context: &Context, with_stored: bool) -> Result<InForce<Hook>, Status> {
-        let stored = || self.cached.get(&*context.objects, GROUP, &[self.resource], &|| self.read(context));
+    fn hooks(&self, context: &Context, with_stored: bool) -> Result<InForce<Arc<Hook>>, Status> {
+        let stored =
+            || self.cached.get(&*context.objects, GROUP, &[self.resource], &|each| self.read(context, each));
         Ok(InForce { from_files: self.from_files.load(), stored: with_stored.then(stored).transpose()? })
     }
 
-    fn read(&self, context: &Context) -> Result<Vec<Hook>, Status> {
-        let mut configurations: Vec<Value> = context
-            .objects
-            .try_list(GROUP, self.resource, None)?
-            .iter()
-            .filter_map(|c| serde_json::from_slice(&c.body).ok())
-            .collect();
-        configurations.order_by(|a, b| a["metadata"]["name"].as_str().cmp(&b["metadata"]["name"].as_str()));
-        Ok(hooks_of(&configurations))
+    fn read(&self, context: &Context, each: &mut Each<Hooks>) -> Result<Hooks, Status> {
+        let configurations = context.objects.try_list(GROUP, self.resource, None)?;
+        each.update(configurations, |configuration, _| hooks_of(&configuration))?;
+        Ok(each.values().flatten().cloned().collect())
     }
 }
 
-fn hooks_of(configurations: &[Value]) -> Vec<Hook> {
-    let hooks = configurations.iter().flat_map(|configuration| {
-        items(configuration, "webhooks").enumerate().map(move |(i, spec)| Hook {
-            id: format!("{}/{}/{i}", meta::text(configuration, "name"), meta::text(configuration, "uid")),
-            name: spec["name"].as_str().unwrap_or_default().to_owned(),
-            spec: spec.clone(),
-        })
+fn hooks_of(configuration: &Value) -> Hooks {
+    let hooks = items(configuration, "webhooks").enumerate().map(|(i, spec)| Hook {
+        id: format!("{}/{}/{i}", meta::text(configuration, "name"), meta::text(configuration, "uid")),
+        name: spec["name"].as_str().unwrap_or_default().to_owned(),
+        spec: spec.clone(),
     });
-    hooks.collect()
+    hooks.map(Arc::new).collect()
 }
 
 /// Why a webhook call did not allow the request.
@@ -234,7 +229,7 @@ impl Webhooks {
     /// Replaces the mutating or the validating webhooks that come from files.
     pub(super) fn set_manifests(&self, mutating: bool, configurations: &[Value]) {
         let source = if mutating { &self.mutating } else { &self.validating };
-        source.from_files.store(Arc::new(hooks_of(configurations)));
+        source.from_files.store(Arc::new(configurations.iter().flat_map(hooks_of).collect()));
     }
 
     /// Whether a webhook matches the request, and in which version.
@@ -257,10 +252,12 @@ impl Webhooks {
 
     /// Whether the rules of any webhook may match such a write. One that cannot be read may.
     pub fn may_match(&self, context: &Context, target: &AdmissionTarget<'_>) -> bool {
-        let matches = |hook: &Hook| items(&hook.spec, "rules").any(|rule| matching::may_match(rule, target));
+        let matches =
+            |hook: &Arc<Hook>| items(&hook.spec, "rules").any(|rule| matching::may_match(rule, target));
+        let with_stored = !matching::is_exempt(target.group, target.resource);
         [&self.mutating, &self.validating]
             .iter()
-            .any(|source| source.hooks(context, true).ok().is_none_or(|all| all.iter().any(matches)))
+            .any(|source| source.hooks(context, with_stored).ok().is_none_or(|all| all.iter().any(matches)))
     }
 
     /// Whether all match conditions hold. Errors are subject to the failure policy.
@@ -368,7 +365,7 @@ impl Webhooks {
         if context.group_features.webhooks_skip_reviews && matching::is_review(request) {
             return Ok(());
         }
-        let hooks = self.mutating.hooks(context, !matching::is_exempt(request))?;
+        let hooks = self.mutating.hooks(context, !matching::is_exempt(request.group, request.resource))?;
         for hook in hooks.iter() {
             if second && !round.again.contains(&hook.id) {
                 continue;
@@ -412,7 +409,7 @@ impl Webhooks {
         if context.group_features.webhooks_skip_reviews && matching::is_review(request) {
             return Ok(());
         }
-        let hooks = self.validating.hooks(context, !matching::is_exempt(request))?;
+        let hooks = self.validating.hooks(context, !matching::is_exempt(request.group, request.resource))?;
         let mut calls = Vec::new();
         for hook in hooks.iter() {
             if let Some(presented) = Self::wants(context, hook, request)?
