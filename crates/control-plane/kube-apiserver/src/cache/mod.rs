@@ -10,6 +10,7 @@
 pub mod collection;
 pub mod events;
 mod mailbox;
+mod pace;
 mod past;
 pub mod resource;
 pub(crate) mod ring;

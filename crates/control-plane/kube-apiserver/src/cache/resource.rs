@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use apimachinery::object::{Attributes, Encoded};
 use apimachinery::status::Status;
@@ -17,17 +17,13 @@ use tokio::sync::watch;
 use super::collection::{Collection, Filter};
 use super::events::{CachedEvent, EventKind, Frame, WatchBatch};
 use super::mailbox;
+use super::pace::Pace;
 use super::past::LaterPast;
 use super::ring::Ring;
 pub use super::subscribers::Matches;
 use super::subscribers::{Subscriber, Subscribers};
 use crate::backlog::Account;
 
-/// The estimated time that it takes to wake one watcher and send it its pending events.
-const WATCHER_TURN: Duration = Duration::from_micros(8);
-/// The resolution of Tokio's timers. Events are held back for batching only if the watchers are estimated to be busy
-/// for longer than this.
-const TICK: Duration = Duration::from_millis(1);
 /// The minimum number of stored objects that each thread decodes when a listing is split among threads.
 const OBJECTS_PER_THREAD_MIN: usize = 2048;
 
@@ -145,9 +141,8 @@ struct State {
     next_subscriber: u64,
     /// Events that are held back, and have not been sent to the watchers yet.
     held: Vec<Frame>,
-    /// The estimated time at which the watchers, on one core, will have processed the last batch. Events accumulate in
-    /// `held` until then, because a batch costs little more than one event.
-    busy_until: Option<Instant>,
+    /// Decides for how long events accumulate in `held`.
+    pace: Pace,
     /// True once the cache is closed. New watches then end at once.
     closed: bool,
 }
@@ -526,9 +521,6 @@ impl ResourceCache {
     ) -> Result<Watcher, Unwatchable> {
         let mut state = self.state.write();
         self.check_readable(&state, prefix).map_err(Unwatchable::Unreadable)?;
-        // Send the held events first. The new watcher finds them in the state or in the ring, and must not get them
-        // twice.
-        state.notify();
         let current = self.current(&state);
 
         let prefix = prefix.to_owned();
@@ -570,7 +562,9 @@ impl ResourceCache {
         if !state.closed {
             let namespace = prefix.strip_suffix('/').map(|namespace| ("metadata.namespace", namespace));
             let required = required.or(namespace).map(|(field, value)| (field.to_owned(), value.to_owned()));
-            state.subscribers.add(id, Subscriber { matches, required, sender });
+            // The new watcher finds the held events in the state or in the ring, and must not get them twice.
+            let after = state.held.last().map_or(0, |frame| frame.event.revision);
+            state.subscribers.add(id, Subscriber { matches, required, after, sender });
         }
         let cache = self.clone();
         Ok(Watcher { id, cache, initial, revision: current, batch: missed, seen: 0, receiver })
@@ -606,7 +600,7 @@ impl State {
             self.ring.push(event.clone(), self.objects.len());
             self.held.push(Frame::new(event));
         }
-        let later = self.busy_until.filter(|until| Instant::now() < *until);
+        let later = self.pace.held_until(Instant::now());
         if later.is_none() {
             self.notify();
         }
@@ -620,9 +614,8 @@ impl State {
             return;
         }
         let frames: Arc<[Frame]> = std::mem::take(&mut self.held).into();
-        let notified = self.subscribers.notify(&frames);
-        let turn = WATCHER_TURN * notified;
-        self.busy_until = (turn > TICK).then(|| Instant::now() + turn);
+        let deliveries = self.subscribers.notify(&frames);
+        self.pace.sent(deliveries / frames.len(), Instant::now());
     }
 }
 
@@ -705,7 +698,8 @@ impl Watcher {
     /// `None` after this call. Returns 0 if the cache has ended this watch, as for falling too far behind.
     pub fn progress(&self) -> u64 {
         let progress = self.cached();
-        self.cache.notify();
+        let first_held = self.cache.state.read().held.first().map(|frame| frame.event.revision);
+        let progress = first_held.map_or(progress, |revision| progress.min(revision - 1));
         // A watcher that was cut off has missed events, and its client must not resume after them.
         if self.receiver.is_closed() { 0 } else { progress }
     }
@@ -720,6 +714,7 @@ impl Drop for Watcher {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::AtomicUsize;
+    use std::time::Duration;
 
     use super::*;
 
@@ -796,30 +791,43 @@ mod tests {
     #[test]
     fn events_are_batched_while_many_watchers_are_busy() {
         let cache = cache();
-        // Long enough that the machine does not get there by itself.
-        let many = 2_000_000;
-        let mut watchers: Vec<Watcher> =
-            (0..300).map(|_| cache.watch("", None, None, Start::Now).unwrap()).collect();
+        let mut watcher = cache.watch("", None, None, Start::Now).unwrap();
         assert_eq!(cache.apply([put(2)]), None);
-        assert_eq!(received(&mut watchers[0]), [2]);
-        cache.state.write().busy_until = Some(Instant::now() + WATCHER_TURN * many);
-        let until = cache.state.read().busy_until;
+        assert_eq!(received(&mut watcher), [2]);
+
+        let until = Instant::now() + Duration::from_secs(3600);
+        cache.state.write().pace = Pace::holding(until);
         // Owed once.
-        assert_eq!((cache.apply([put(3)]), cache.apply([put(4)])), (until, None));
-        assert!(received(&mut watchers[0]).is_empty());
+        assert_eq!((cache.apply([put(3)]), cache.apply([put(4)])), (Some(until), None));
         assert_eq!(cache.snapshot("", None).unwrap().revision, 4);
-        // A watcher that asks for the current revision gets all events up to it; later ones get nothing twice.
-        watchers[0].progress();
-        assert_eq!(received(&mut watchers[0]), [3, 4]);
-        cache.state.write().busy_until = until;
-        assert_eq!(cache.apply([put(5)]), until);
+
+        // Neither a bookmark nor a new watch sends the held events, of which a large cluster has many each second.
+        cache.progress.store(9, Ordering::Release);
+        assert_eq!(watcher.progress(), 2);
         let mut late = cache.watch("", None, None, Start::After(3)).unwrap();
-        assert_eq!(received(&mut late), [4, 5]);
-        assert_eq!(received(&mut watchers[299]), [2, 3, 4, 5]);
-        cache.state.write().busy_until = until;
-        assert_eq!(cache.apply([put(6)]), until);
+        assert_eq!((received(&mut watcher), received(&mut late)), (vec![], vec![4]));
+
+        cache.apply([put(10)]);
         cache.notify();
-        assert_eq!(received(&mut late), [6]);
+        assert_eq!((received(&mut watcher), received(&mut late)), (vec![3, 4, 10], vec![10]));
+        assert_eq!(watcher.progress(), 9);
+    }
+
+    #[test]
+    fn only_events_that_many_watchers_share_are_gathered() {
+        let is_gathered = |name: fn(i64) -> Option<String>| {
+            let cache = cache();
+            let watch = |number| {
+                let name = name(number);
+                let required = name.as_deref().map(|name| ("metadata.name", name));
+                cache.watch("", None, required, Start::Now).unwrap()
+            };
+            let _watchers: Vec<Watcher> = (0..4000).map(watch).collect();
+            (1..10).any(|batch| cache.apply((batch * 200..(batch + 1) * 200).map(put)).is_some())
+        };
+
+        assert!(is_gathered(|_| None));
+        assert!(!is_gathered(|number| Some(format!("c{number}"))));
     }
 
     #[test]
@@ -949,7 +957,7 @@ mod tests {
     fn a_reset_sends_the_events_that_were_held_back_and_promises_no_more() {
         let cache = cache();
         let mut watcher = cache.watch("", None, None, Start::Now).unwrap();
-        cache.state.write().busy_until = Some(Instant::now() + Duration::from_secs(3600));
+        cache.state.write().pace = Pace::holding(Instant::now() + Duration::from_secs(3600));
         cache.apply([put(2)]);
 
         cache.reset(Vec::new(), 9, LaterPast::default());

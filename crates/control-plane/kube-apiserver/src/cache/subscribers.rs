@@ -16,12 +16,15 @@ pub(super) struct Subscriber {
     pub matches: Option<Matches>,
     /// A field, and its value in every object that `matches` accepts.
     pub required: Option<(String, String)>,
+    /// It has the events up to this revision already.
+    pub after: u64,
     pub sender: mailbox::Sender,
 }
 
 impl Subscriber {
     fn kind_for(&self, event: &CachedEvent) -> Option<EventKind> {
         match &self.matches {
+            _ if event.revision <= self.after => None,
             None => Some(event.kind),
             Some(matches) => event.kind_for(|attributes| matches(attributes)),
         }
@@ -63,9 +66,9 @@ impl Subscribers {
         *self = Subscribers::default();
     }
 
-    /// Sends each watcher the events that it selects, and returns how many watchers got any.
-    pub(super) fn notify(&mut self, frames: &Arc<[Frame]>) -> u32 {
-        let (mut notified, mut ended) = (0, Vec::new());
+    /// Sends each watcher the events that it selects, and returns how many events they got in all.
+    pub(super) fn notify(&mut self, frames: &Arc<[Frame]>) -> usize {
+        let (mut deliveries, mut ended) = (0, Vec::new());
         let bytes = memory_of(frames);
         let mut offer = |id: &u64, places: Option<&[u32]>| {
             let Some(subscriber) = self.by_id.get(id) else { return };
@@ -75,7 +78,7 @@ impl Subscribers {
                 None => WatchBatch::new(frames, kind_for),
             };
 
-            notified += u32::from(seen.is_some());
+            deliveries += seen.as_ref().map_or(0, WatchBatch::events);
             if seen.is_some_and(|seen| !subscriber.sender.send(seen, bytes)) {
                 ended.push(*id);
             }
@@ -89,7 +92,7 @@ impl Subscribers {
         }
 
         ended.into_iter().for_each(|id| self.remove(id));
-        notified
+        deliveries
     }
 }
 
