@@ -1,8 +1,6 @@
 //! gzip compression of large responses.
 
 use std::io::{self, BufWriter, IntoInnerError, Read, Write};
-use std::pin::Pin;
-use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes};
 use flate2::read::GzDecoder;
@@ -19,9 +17,17 @@ const COMPRESS_FROM: u64 = 128 << 10;
 /// The chunk size for compressing and sending documents.
 const PIECE_BYTES: usize = 64 << 10;
 /// A watch's smaller batches, such as single events, are not worth setting up a compressor for.
-const COMPRESS_EVENTS_FROM: u16 = 16 << 10;
+const COMPRESS_EVENTS_FROM: usize = 16 << 10;
 /// The most pieces of a watch that are compressed together.
 const BATCH_PIECES_MAX: usize = 16;
+
+/// The most that an uncompressed block of DEFLATE holds.
+const BLOCK_BYTES_MAX: usize = u16::MAX as usize;
+/// A block of this size shows whether the data can be compressed.
+const SAMPLE_BYTES_MIN: usize = 16 << 10;
+/// After a block that has not shrunk by a tenth, so many are sent as they are. Data that is compressed already, as in
+/// Helm's releases, takes the compressor the longest.
+const BLOCKS_LEFT_AS_THEY_ARE: usize = 15;
 
 /// Begins a gzip stream without a name or a time (RFC 1952).
 const GZIP_HEADER: &[u8] = &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
@@ -40,42 +46,102 @@ pub fn compress(response: Response<Body>) -> Response<Body> {
         return response;
     }
     encoded(response, |body| {
-        let encoder = Some(GzEncoder::new(Vec::new(), Compression::new(1)));
-        Body::stream(Compressed { body, encoder })
+        in_gzip_stream(body.into_data_stream(), |blocks, piece| blocks.compressed(&piece?))
     })
 }
 
 /// Compresses a watch without delaying its events. A compressor takes some hundred KiB, which an idle watch should not
-/// hold, so each batch has its own. Together their blocks are one ordinary gzip stream.
+/// hold, so each batch has its own.
 pub fn compress_watch(response: Response<Body>) -> Response<Body> {
     encoded(response, |body| {
-        let batches = body.into_data_stream().ready_chunks(BATCH_PIECES_MAX);
-        let blocks = stream::unfold(Some((batches, Crc::new())), |state| async move {
-            let (mut batches, mut crc) = state?;
-            let Some(batch) = batches.next().await else {
-                let end = [LAST_BLOCK, &crc.sum().to_le_bytes(), &crc.amount().to_le_bytes()].concat();
-                return Some((Ok(Bytes::from(end)), None));
+        in_gzip_stream(body.into_data_stream().ready_chunks(BATCH_PIECES_MAX), |blocks, batch| {
+            let data = batch.into_iter().collect::<Result<Vec<Bytes>, _>>()?.concat();
+            let out = if data.len() < COMPRESS_EVENTS_FROM {
+                blocks.as_they_are(&data)
+            } else {
+                blocks.compressed(&data)?
             };
-            Some((deflate(batch, &mut crc), Some((batches, crc))))
-        });
-        Body::stream(stream::iter([Bytes::from_static(GZIP_HEADER)]).map(Ok).chain(blocks))
+            blocks.encoder = None;
+            Ok(out)
+        })
     })
 }
 
-/// Makes DEFLATE blocks that depend on no earlier ones, and end with a flush.
-fn deflate(batch: Vec<Result<Bytes, BoxError>>, crc: &mut Crc) -> Result<Bytes, BoxError> {
-    let data = batch.into_iter().collect::<Result<Vec<Bytes>, _>>()?.concat();
-    crc.update(&data);
+/// One gzip stream, with the blocks that `encode` makes of each piece.
+fn in_gzip_stream<T: Send + 'static>(
+    pieces: impl Stream<Item = T> + Send + Unpin + 'static,
+    encode: fn(&mut Blocks, T) -> Result<Bytes, BoxError>,
+) -> Body {
+    let blocks = stream::unfold(Some((pieces, Blocks::default())), move |state| async move {
+        let (mut pieces, mut blocks) = state?;
+        let Some(piece) = pieces.next().await else {
+            let end =
+                [LAST_BLOCK, &blocks.crc.sum().to_le_bytes(), &blocks.crc.amount().to_le_bytes()].concat();
+            return Some((Ok(Bytes::from(end)), None));
+        };
+        Some((encode(&mut blocks, piece), Some((pieces, blocks))))
+    });
+    Body::stream(stream::iter([Bytes::from_static(GZIP_HEADER)]).map(Ok).chain(blocks))
+}
 
-    if let Ok(length @ ..COMPRESS_EVENTS_FROM) = u16::try_from(data.len()) {
-        let uncompressed: [&[u8]; 5] =
-            [&[0], &length.to_le_bytes(), &(!length).to_le_bytes(), &data, FLUSH_BLOCK];
-        return Ok(uncompressed.concat().into());
+/// Makes the DEFLATE blocks of one gzip stream. The output of each call ends with a flush.
+#[derive(Default)]
+struct Blocks {
+    crc: Crc,
+    /// `None` after a block that it has not seen, since its references to earlier data would then be wrong.
+    encoder: Option<Box<DeflateEncoder<Vec<u8>>>>,
+    /// How many of the next blocks are not compressed.
+    left_as_they_are: usize,
+}
+
+impl Blocks {
+    fn compressed(&mut self, data: &[u8]) -> Result<Bytes, BoxError> {
+        let mut out = Vec::new();
+        let blocks = data.len().div_ceil(BLOCK_BYTES_MAX).max(1);
+        for block in data.chunks(data.len().div_ceil(blocks).max(1)) {
+            if self.left_as_they_are > 0 {
+                self.left_as_they_are -= 1;
+                self.store(block, &mut out);
+                continue;
+            }
+
+            self.crc.update(block);
+            let encoder = self
+                .encoder
+                .get_or_insert_with(|| DeflateEncoder::new(Vec::new(), Compression::fast()).into());
+            encoder.write_all(block)?;
+            encoder.flush()?;
+
+            let compressed = encoder.get_mut();
+            if block.len() >= SAMPLE_BYTES_MIN && compressed.len() > block.len() / 10 * 9 {
+                self.left_as_they_are = BLOCKS_LEFT_AS_THEY_ARE;
+            }
+            out.append(compressed);
+        }
+
+        if self.encoder.is_none() {
+            out.extend_from_slice(FLUSH_BLOCK);
+        }
+        Ok(out.into())
     }
 
-    let mut encoder = DeflateEncoder::new(Vec::new(), Compression::new(1));
-    encoder.write_all(&data)?;
-    Ok(encoder.flush_finish()?.into())
+    /// For data that fits into one block.
+    fn as_they_are(&mut self, data: &[u8]) -> Bytes {
+        let mut out = Vec::with_capacity(data.len() + 2 * FLUSH_BLOCK.len());
+        self.store(data, &mut out);
+        out.extend_from_slice(FLUSH_BLOCK);
+        out.into()
+    }
+
+    fn store(&mut self, block: &[u8], out: &mut Vec<u8>) {
+        self.crc.update(block);
+        self.encoder = None;
+
+        let length = block.len() as u16;
+        for part in [&[0][..], &length.to_le_bytes(), &(!length).to_le_bytes(), block] {
+            out.extend_from_slice(part);
+        }
+    }
 }
 
 /// Replaces the body of a successful response with its gzip form.
@@ -113,37 +179,6 @@ pub fn gunzip(compressed: Bytes) -> Body {
     })))
 }
 
-struct Compressed {
-    body: Body,
-    encoder: Option<GzEncoder<Vec<u8>>>,
-}
-
-impl Stream for Compressed {
-    type Item = Result<Bytes, BoxError>;
-
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = self.get_mut();
-        loop {
-            let Some(encoder) = &mut this.encoder else { return Poll::Ready(None) };
-            match http_body::Body::poll_frame(Pin::new(&mut this.body), cx) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
-                Poll::Ready(Some(Ok(frame))) => {
-                    let Ok(data) = frame.into_data() else { continue };
-                    encoder.write_all(&data)?;
-                    if encoder.get_ref().len() >= 16 << 10 {
-                        return Poll::Ready(Some(Ok(std::mem::take(encoder.get_mut()).into())));
-                    }
-                }
-                Poll::Ready(None) => {
-                    let rest = this.encoder.take().map(GzEncoder::finish).transpose()?.unwrap_or_default();
-                    return Poll::Ready(Some(Ok(rest.into())));
-                }
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -171,6 +206,22 @@ mod tests {
         drop(sender);
         client.write_all(&sent.next().await.unwrap().unwrap()).unwrap();
         client.finish().unwrap();
+    }
+
+    #[tokio::test]
+    async fn data_that_does_not_shrink_is_mostly_sent_as_it_is_and_what_follows_is_compressed_again() {
+        let noise: Vec<u8> = (0..2_000_000).map(|_| rand::random()).collect();
+        let text = b"the same text, again and again; ".repeat(100_000);
+        let pieces = [&text[..50_000], &noise, b"", b"}", &text].map(Bytes::copy_from_slice);
+
+        let response = compress(Response::new(Body::stream(stream::iter(pieces.clone()).map(Ok))));
+        let sent = response.into_body().collect(usize::MAX).await.unwrap();
+
+        let samples =
+            noise.chunks(100_000).filter(|part| memchr::memmem::find(&sent, &part[..100]).is_some());
+        assert!(samples.count() >= 17);
+        assert!(sent.len() < noise.len() + text.len() / 3);
+        assert!(gunzip(sent).collect(usize::MAX).await.unwrap() == pieces.concat());
     }
 
     #[tokio::test]
