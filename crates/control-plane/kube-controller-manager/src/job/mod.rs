@@ -48,6 +48,8 @@ use retries::{Backoff, Failures};
 const UNCOUNTED_MAX: usize = 500;
 /// The longest wait after a failed sync. No event tells when a quota has room for a pod again.
 const RETRY_MAX: Duration = Duration::from_secs(60);
+/// So many pods are passed over in the time that one is decoded.
+const SKIPS_PER_VISIT: usize = 100;
 const OURS: &str = "kubernetes.io/job-controller";
 /// Pod changes are batched for this long into one status update.
 const BATCH_PERIOD: Duration = Duration::from_millis(100);
@@ -253,8 +255,10 @@ impl Controller {
             // An adopted pod counts once the informer shows it with the finalizer, which queues the job again.
             return Ok(None);
         }
-        self.queue.throttle(key.to_owned(), pacing::pause(owned.len()));
-        let all: Vec<Pod> = owned.iter().filter_map(|p| self.pods.decode(p)).collect();
+        let visited = pods_to_visit(&owned);
+        self.queue.throttle(key.to_owned(), pacing::pause(visited.len() + owned.len() / SKIPS_PER_VISIT));
+        let all: Vec<Pod> =
+            visited.into_iter().filter_map(|p| self.pods.decode_without_managed_fields(p)).collect();
         let counted = {
             let mut counted = self.counted.lock();
             match counted.get_mut(&owner.uid) {
@@ -604,6 +608,18 @@ impl Controller {
         }
         failure.map_or(Ok(()), Err)
     }
+}
+
+/// The pods that a sync must decode. The job's status has counted those that have ended and lost their finalizer. One of
+/// them stays, since any pod names the job's scheduling group.
+fn pods_to_visit(owned: &[Arc<Encoded>]) -> Vec<&Encoded> {
+    let is_counted = |pod: &&Encoded| {
+        matches!(pod.attributes.field("status.phase"), Some("Succeeded" | "Failed")) && !may_be_tracked(pod)
+    };
+    let (counted, mut others): (Vec<_>, Vec<_>) = owned.iter().map(Arc::as_ref).partition(is_counted);
+
+    others.extend(counted.first());
+    others
 }
 
 /// Rules out nearly all pods without the tracking finalizer, without decoding them.

@@ -169,3 +169,29 @@ async fn a_failing_job_does_not_count_an_untracked_pod_that_its_cache_still_show
     let status = api.next(STATUS).await.body["status"].clone();
     assert_eq!(status["uncountedTerminatedPods"]["failed"], json!([]), "{status}");
 }
+
+#[test]
+fn a_sync_decodes_no_more_pods_as_the_counted_ones_pile_up() {
+    let encoded = |phase: &str, is_tracked: bool| {
+        let mut pod = pod(phase);
+        if !is_tracked {
+            pod["metadata"]["finalizers"] = json!(["example.com/other"]);
+        }
+        let fields = vec![("status.phase", phase.to_owned())];
+        std::sync::Arc::new(apimachinery::object::Encoded::with_value(
+            pod.to_string().into(),
+            1,
+            &pod,
+            fields,
+        ))
+    };
+    let open = [("Succeeded", true), ("Failed", true), ("Running", false), ("Pending", true)];
+
+    for counted in [1, 1000] {
+        let ended = [("Succeeded", false), ("Failed", false)].repeat(counted);
+        let pods = Vec::from_iter(
+            ended.into_iter().chain(open).map(|(phase, is_tracked)| encoded(phase, is_tracked)),
+        );
+        assert_eq!(super::pods_to_visit(&pods).len(), open.len() + 1);
+    }
+}
