@@ -1,5 +1,6 @@
 //! The EndpointSlice controller: maintains the EndpointSlices of every Service that has a selector.
 
+mod gathering;
 mod plan;
 mod topology;
 pub(crate) mod trigger_time;
@@ -136,7 +137,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 impl Controller {
     /// Makes the EndpointSlices of one Service list the pods that it selects, with their addresses and readiness. Skips
     /// a Service without a selector. Returns a delay for another sync if the cache does not show this controller's last
-    /// writes yet.
+    /// writes yet, or if the changes are being gathered.
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(service) = find_service(&self.services, key) else { return Ok(None) };
         let Some(selector) = service.spec.as_ref().and_then(selector) else { return Ok(None) };
@@ -174,6 +175,12 @@ impl Controller {
         let slices: Vec<EndpointSlice> =
             slices.iter().filter_map(|slice| self.slices.decode_without_managed_fields(slice)).collect();
         let mut plan = plan::plan(&service, &pods, &slices, max, &shares, zone);
+        let pause = gathering::pause(self.nodes.len());
+        let left = self.written.last(key).map(|last| pause.saturating_sub(last.elapsed()));
+        if left.is_some_and(|left| !left.is_zero()) && gathering::can_wait(&plan, &service, &pods, &slices) {
+            return Ok(left);
+        }
+
         trigger_time::annotate(plan.create.iter_mut().chain(&mut plan.update), &service, &pods, &slices);
         tracing::debug!(
             selected_pods = pods.len(),
@@ -240,6 +247,8 @@ struct Writes {
     revisions: HashMap<String, (u64, Instant)>,
     /// The names of the slices that were deleted, but may still be in the cache.
     deleted: HashSet<String>,
+    /// When a slice was last created or updated.
+    last: Option<Instant>,
 }
 
 impl Written {
@@ -248,6 +257,11 @@ impl Written {
         let mut all = self.by_service.lock();
         let writes = all.entry(service.to_owned()).or_default();
         writes.revisions.insert(name, (revision(slice), Instant::now()));
+        writes.last = Some(Instant::now());
+    }
+
+    fn last(&self, service: &str) -> Option<Instant> {
+        self.by_service.lock().get(service)?.last
     }
 
     fn deleted(&self, service: &str, slice: &str) {
