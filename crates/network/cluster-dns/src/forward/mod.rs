@@ -1,5 +1,6 @@
 //! Forwards queries for names outside the cluster to the node's resolvers and caches the responses briefly.
 
+mod connections;
 mod failures;
 mod tls;
 
@@ -16,7 +17,6 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode}
 use hickory_proto::rr::{Name, RData, RecordType};
 use parking_lot::Mutex;
 use resolver_config::ResolverConfig;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use crate::metrics::{ByOutcome, CacheCounts};
 use crate::relayed;
 use crate::resolver::Resolver;
+use connections::{Connections, connect};
 use failures::Failures;
 use tls::TlsClient;
 
@@ -65,6 +66,8 @@ pub struct Dnssec {
 /// Names compare without regard to case.
 type CacheKey = (Query, Dnssec);
 
+type TcpConnections = Connections<SocketAddr, TcpStream>;
+
 struct Cached {
     reply: Arc<Message>,
     since: Instant,
@@ -89,6 +92,7 @@ pub struct Forwarder {
     /// The resolvers that are being probed, and whether they have missed a probe.
     suspects: Arc<Mutex<HashMap<SocketAddr, bool>>>,
     random: RandomState,
+    tcp: TcpConnections,
     tls: TlsClient,
     last_tls_warning: Mutex<Option<Instant>>,
     pub failures: Mutex<Failures>,
@@ -106,6 +110,7 @@ impl Forwarder {
             cache_counts: Mutex::default(),
             suspects: Arc::default(),
             random: RandomState::new(),
+            tcp: Connections::default(),
             tls: TlsClient::new(outbound::Trust::System),
             last_tls_warning: Mutex::default(),
             failures: Mutex::default(),
@@ -218,7 +223,7 @@ impl Forwarder {
             Some(name) => timeout(TRY_FOR, Box::pin(self.tls.query(upstream.address, name, &question)))
                 .await
                 .unwrap_or_else(|elapsed| Err(elapsed.into())),
-            None => ask(upstream.address, question, tcp).await,
+            None => ask(&self.tcp, upstream.address, question, tcp).await,
         };
         outcome.inspect(|_| self.failures.lock().answered(upstream.address))
     }
@@ -377,23 +382,33 @@ fn answers(reply: &Message, question: &Message) -> bool {
 }
 
 /// Asks one resolver, and again in another way if it knows no EDNS or its response does not fit into a datagram.
-async fn ask(upstream: SocketAddr, mut question: Message, tcp: bool) -> io::Result<Message> {
-    let mut reply = exchange(upstream, &question, tcp).await?;
+async fn ask(
+    connections: &TcpConnections,
+    upstream: SocketAddr,
+    mut question: Message,
+    tcp: bool,
+) -> io::Result<Message> {
+    let mut reply = exchange(connections, upstream, &question, tcp).await?;
     let is_rejected = matches!(reply.metadata.response_code, ResponseCode::FormErr | ResponseCode::NotImp);
     if is_rejected && reply.edns.is_none() {
         question.edns = None;
-        reply = exchange(upstream, &question, tcp).await?;
+        reply = exchange(connections, upstream, &question, tcp).await?;
     }
 
     if reply.metadata.truncation && !tcp {
-        return Ok(exchange(upstream, &question, true).await.unwrap_or(reply));
+        return Ok(exchange(connections, upstream, &question, true).await.unwrap_or(reply));
     }
     Ok(reply)
 }
 
-async fn exchange(upstream: SocketAddr, question: &Message, tcp: bool) -> io::Result<Message> {
+async fn exchange(
+    connections: &TcpConnections,
+    upstream: SocketAddr,
+    question: &Message,
+    tcp: bool,
+) -> io::Result<Message> {
     match tcp {
-        true => timeout(TRY_FOR, query_tcp(upstream, question)).await?,
+        true => timeout(TRY_FOR, connections.query(upstream, question, connect(upstream))).await?,
         false => timeout(TRY_FOR, query_udp(upstream, question)).await?,
     }
 }
@@ -418,25 +433,6 @@ async fn query_udp(upstream: SocketAddr, question: &Message) -> io::Result<Messa
     }
 }
 
-async fn query_tcp(upstream: SocketAddr, question: &Message) -> io::Result<Message> {
-    query_stream(&mut TcpStream::connect(upstream).await?, question).await
-}
-
-async fn query_stream(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    question: &Message,
-) -> io::Result<Message> {
-    let bytes = question.to_vec().map_err(io::Error::other)?;
-    let mut framed = (bytes.len() as u16).to_be_bytes().to_vec();
-    framed.extend(bytes);
-    stream.write_all(&framed).await?;
-    stream.flush().await?;
-
-    let mut reply = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut reply).await?;
-    relayed::decode(&reply).filter(|reply| answers(reply, question)).ok_or(io::ErrorKind::InvalidData.into())
-}
-
 /// The resolvers of a resolv.conf, ourselves left out.
 fn other_resolvers(config: &ResolverConfig, own: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut out = vec![];
@@ -455,6 +451,29 @@ fn other_resolvers(config: &ResolverConfig, own: &[SocketAddr]) -> Vec<SocketAdd
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn queries_by_tcp_share_a_connection() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let forwarder = Forwarder::new(Upstreams::Fixed(vec![listener.local_addr().unwrap()]), Vec::new());
+        tokio::spawn(async move {
+            let (mut only, _) = listener.accept().await.unwrap();
+            drop(listener);
+            while let Ok(length) = only.read_u16().await {
+                let mut message = vec![0u8; length.into()];
+                only.read_exact(&mut message).await.unwrap();
+                message[2] |= 0x80;
+                only.write_all(&[&length.to_be_bytes(), &message[..]].concat()).await.unwrap();
+            }
+        });
+
+        for name in ["a.test.", "b.test.", "c.test."] {
+            let query = Query::query(name.parse().unwrap(), RecordType::A);
+            assert!(forwarder.resolve(&query, None, Dnssec::default(), true).await.is_ok(), "{name}");
+        }
+    }
 
     #[test]
     fn each_resolver_but_this_server_is_used_once() {

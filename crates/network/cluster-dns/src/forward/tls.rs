@@ -1,42 +1,35 @@
-//! Asks resolvers by DNS over TLS (RFC 7858), and keeps the connections for further queries.
+//! Asks resolvers by DNS over TLS (RFC 7858).
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use hickory_proto::op::Message;
 use outbound::Trust;
-use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::query_stream;
+use super::connections::{Connections, connect};
 
-const IDLE_CONNECTIONS_MAX: usize = 16;
-/// A router may forget an older connection without closing it.
-const IDLE_MAX: Duration = Duration::from_secs(10);
-
-struct Idle {
+#[derive(PartialEq)]
+struct Peer {
     address: SocketAddr,
     name: ServerName<'static>,
-    stream: TlsStream<TcpStream>,
-    since: Instant,
 }
 
 pub struct TlsClient {
     trust: Trust,
     /// Made at the first query, so that other clusters do not load the CAs.
     connector: OnceCell<TlsConnector>,
-    idle: Mutex<Vec<Idle>>,
+    connections: Connections<Peer, TlsStream<TcpStream>>,
 }
 
 impl TlsClient {
     pub fn new(trust: Trust) -> TlsClient {
-        TlsClient { trust, connector: OnceCell::new(), idle: Mutex::default() }
+        TlsClient { trust, connector: OnceCell::new(), connections: Connections::default() }
     }
 
     /// The caller limits the time.
@@ -46,18 +39,9 @@ impl TlsClient {
         name: &ServerName<'static>,
         question: &Message,
     ) -> io::Result<Message> {
-        // The resolver may have closed a kept connection.
-        if let Some(mut stream) = self.take_idle(address, name)
-            && let Ok(reply) = query_stream(&mut stream, question).await
-        {
-            self.keep(address, name, stream);
-            return Ok(reply);
-        }
-
-        let mut stream = self.connect(address, name).await?;
-        let reply = query_stream(&mut stream, question).await?;
-        self.keep(address, name, stream);
-        Ok(reply)
+        self.connections
+            .query(Peer { address, name: name.clone() }, question, self.connect(address, name))
+            .await
     }
 
     async fn connect(
@@ -68,28 +52,14 @@ impl TlsClient {
         let load = || async { self.trust.tls_config().map(|config| TlsConnector::from(Arc::new(config))) };
         let connector = self.connector.get_or_try_init(load).await.map_err(io::Error::other)?;
 
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        connector.connect(name.clone(), stream).await
-    }
-
-    fn take_idle(&self, address: SocketAddr, name: &ServerName<'static>) -> Option<TlsStream<TcpStream>> {
-        let mut idle = self.idle.lock();
-        idle.retain(|kept| kept.since.elapsed() < IDLE_MAX);
-        let newest = idle.iter().rposition(|kept| kept.address == address && kept.name == *name)?;
-        Some(idle.remove(newest).stream)
-    }
-
-    fn keep(&self, address: SocketAddr, name: &ServerName<'static>, stream: TlsStream<TcpStream>) {
-        let mut idle = self.idle.lock();
-        if idle.len() < IDLE_CONNECTIONS_MAX {
-            idle.push(Idle { address, name: name.clone(), stream, since: Instant::now() });
-        }
+        connector.connect(name.clone(), connect(address).await?).await
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use hickory_proto::op::{MessageType, OpCode};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
