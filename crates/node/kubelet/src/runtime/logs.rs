@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use component::inotify::Watcher;
 use jiff::Timestamp;
 use nix::sys::inotify::AddWatchFlags;
@@ -29,6 +29,10 @@ pub struct Options {
 }
 
 const CHUNK: usize = 32 << 10;
+/// After it has sent lines, a follower lets the next ones gather for this long. Each round costs as much as a hundred lines.
+const GATHER_FOR: Duration = Duration::from_millis(20);
+/// How often a follower looks whether the container has exited, which causes no event on its log file.
+const POLL_EVERY: Duration = Duration::from_secs(1);
 /// The maximum length of an unterminated line.
 const LINE_MAX: usize = 1 << 20;
 
@@ -181,7 +185,7 @@ async fn read(
     sink: &mpsc::Sender<Result<Bytes, std::io::Error>>,
 ) -> std::io::Result<()> {
     // Watch first: what is written between reading and watching must not be missed.
-    let watcher = if options.follow { watch(path)? } else { None };
+    let watchers = options.follow.then(|| Watchers::new(path)).transpose()?;
     let mut file = File::open(path).await?;
     if !options.first_output_timeout.is_zero() && file.metadata().await?.len() == 0 {
         // The runtime writes a container's output to the log with a short delay.
@@ -193,6 +197,7 @@ async fn read(
     }
     let mut printer = Printer::new(options.clone());
     let mut pending = BytesMut::new();
+    let mut may_be_rotated = true;
     loop {
         // Whether the container still runs is checked before its log is read to the end.
         let over = match &following {
@@ -202,28 +207,24 @@ async fn read(
         if !drain(&mut file, &mut pending, &mut printer, sink).await? {
             return Ok(());
         }
-        if !options.follow || over {
-            return Ok(());
-        }
-        if rotated(path, &file).await {
+        let Some(watchers) = watchers.as_ref().filter(|_| !over) else { return Ok(()) };
+
+        if may_be_rotated && rotated(path, &file).await {
             if let Ok(fresh) = File::open(path).await {
                 drain(&mut file, &mut pending, &mut printer, sink).await?;
                 file = fresh;
-                if let Some(watcher) = &watcher {
-                    let _ = watcher.add(path, AddWatchFlags::IN_MODIFY);
-                }
+                let _ = watchers.file.add(path, AddWatchFlags::IN_MODIFY);
             }
             continue;
         }
-        // Poll, because a container's exit causes no event on its log file.
-        let pause = tokio::time::sleep(Duration::from_secs(1));
-        match &watcher {
-            Some(watcher) => tokio::select! {
-                _ = watcher.changed() => {}
-                _ = pause => {}
-            },
-            None => pause.await,
-        }
+
+        tokio::time::sleep(GATHER_FOR).await;
+        may_be_rotated = tokio::select! {
+            biased;
+            () = watchers.directory.changed() => true,
+            () = watchers.file.changed() => false,
+            () = tokio::time::sleep(POLL_EVERY) => true,
+        };
     }
 }
 
@@ -236,13 +237,21 @@ async fn wait_for_output(path: &Path, file: &File, first_output_timeout: Duratio
     Ok(())
 }
 
-fn watch(path: &Path) -> std::io::Result<Option<Watcher>> {
-    let watcher = Watcher::new()?;
-    watcher.add(path, AddWatchFlags::IN_MODIFY)?;
-    if let Some(dir) = path.parent() {
-        watcher.add(dir, AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO)?;
+struct Watchers {
+    file: Watcher,
+    /// Tells of the new file after a rotation.
+    directory: Watcher,
+}
+
+impl Watchers {
+    fn new(path: &Path) -> std::io::Result<Watchers> {
+        let watchers = Watchers { file: Watcher::new()?, directory: Watcher::new()? };
+        watchers.file.add(path, AddWatchFlags::IN_MODIFY)?;
+        if let Some(directory) = path.parent() {
+            watchers.directory.add(directory, AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO)?;
+        }
+        Ok(watchers)
     }
-    Ok(Some(watcher))
 }
 
 async fn rotated(path: &Path, file: &File) -> bool {
@@ -263,12 +272,14 @@ async fn drain(
     loop {
         pending.reserve(CHUNK);
         let n = file.read_buf(pending).await?;
-        let mut out = BytesMut::new();
-        let mut more = true;
-        while more && let Some(end) = pending.iter().position(|b| *b == b'\n') {
-            let line = pending.split_to(end + 1);
-            more = printer.print(&line[..end], &mut out);
+        let mut out = BytesMut::with_capacity(pending.len());
+        let (mut more, mut begin) = (true, 0);
+        while more && let Some(length) = memchr::memchr(b'\n', &pending[begin..]) {
+            more = printer.print(&pending[begin..begin + length], &mut out);
+            begin += length + 1;
         }
+
+        pending.advance(begin);
         if pending.len() > LINE_MAX {
             pending.clear();
         }
@@ -278,7 +289,8 @@ async fn drain(
         if !more {
             return Ok(false);
         }
-        if n == 0 {
+        // Only the end of the file leaves room in the buffer.
+        if n < CHUNK {
             return Ok(true);
         }
     }
