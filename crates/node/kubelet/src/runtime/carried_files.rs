@@ -13,8 +13,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
-use cri::api::Container;
+use anyhow::{Context, Result, ensure};
+use cri::api::{Container, ContainerState};
 use cri::writable_layers::NamedLayer;
 use cri::{CONTAINER_NAME_LABEL, Cri, POD_UID_LABEL};
 use sha2::{Digest, Sha256};
@@ -67,29 +67,50 @@ fn digest(text: &[u8]) -> String {
     hex::encode(&Sha256::digest(text)[..16])
 }
 
-/// Sets the files of these stopped containers aside. `root` is the kubelet's directory.
+/// Sets the files of these containers aside, which must have stopped. `root` is the kubelet's directory. One failure
+/// does not cost the others their files.
 pub async fn set_aside(cri: &Cri, root: &Path, containers: &[Container]) -> Result<()> {
+    let mut outcome = Ok(());
     for container in containers {
-        let pod_dir = root.join("pods").join(label(container, POD_UID_LABEL));
-        // Such a container is no pod's of this kubelet.
-        if label(container, POD_UID_LABEL).is_empty() || !pod_dir.is_dir() {
-            continue;
-        }
-
-        for Part { in_runtime, carried } in parts(cri, &pod_dir, container).await? {
-            replace(&carried, &in_runtime)?;
-            std::fs::create_dir(&in_runtime)?;
-        }
+        let name = label(container, CONTAINER_NAME_LABEL);
+        outcome = outcome.and(
+            set_container_aside(cri, root, container).await.with_context(|| format!("container {name}")),
+        );
     }
 
     for pod_dir in mounts::entries(&root.join("pods"))? {
-        for volume in mounts::entries(&pod_dir.join(EMPTY_DIRS))? {
-            if let Some(name) = volume.file_name().filter(|_| mounts::is_mount_point(&volume).unwrap_or(true))
-            {
-                let carried = of_empty_dir(&pod_dir, name);
-                mounts::remove_tree(&carried)?;
-                copy_contents(&volume, &carried)?;
-            }
+        outcome = outcome.and(set_empty_dirs_aside(&pod_dir));
+    }
+
+    // The cluster that is saved goes on with these files too.
+    nix::unistd::syncfs(std::fs::File::open(root)?).context("write the files to the disk")?;
+    outcome
+}
+
+async fn set_container_aside(cri: &Cri, root: &Path, container: &Container) -> Result<()> {
+    let pod_dir = root.join("pods").join(label(container, POD_UID_LABEL));
+    // Such a container is no pod's of this kubelet.
+    if label(container, POD_UID_LABEL).is_empty() || !pod_dir.is_dir() {
+        return Ok(());
+    }
+    ensure!(
+        cri.container_status(&container.id).await?.state() != ContainerState::Running,
+        "it has not stopped"
+    );
+
+    for Part { in_runtime, carried } in parts(cri, &pod_dir, container).await? {
+        replace(&carried, &in_runtime)?;
+        std::fs::create_dir(&in_runtime)?;
+    }
+    Ok(())
+}
+
+fn set_empty_dirs_aside(pod_dir: &Path) -> Result<()> {
+    for volume in mounts::entries(&pod_dir.join(EMPTY_DIRS))? {
+        if let Some(name) = volume.file_name().filter(|_| mounts::is_mount_point(&volume).unwrap_or(true)) {
+            let carried = of_empty_dir(pod_dir, name);
+            mounts::remove_tree(&carried)?;
+            copy_contents(&volume, &carried)?;
         }
     }
     Ok(())
