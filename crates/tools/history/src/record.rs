@@ -96,6 +96,8 @@ pub struct Record {
 
 /// What blocks and files are indexed by.
 pub enum Key<'a> {
+    /// The records that a namespace's history shows. Those under the empty name, such as the nodes' conditions, concern
+    /// every namespace.
     Namespace(&'a str),
     /// Of an object or its owner.
     Name(&'a str),
@@ -149,7 +151,12 @@ impl Record {
         let head = &self.head;
         let own = if head.action == Action::Gap { Key::Gap } else { Key::Name(&head.name) };
         let owners = head.owners.iter().map(|(_, name)| Key::Name(name));
-        [own, Key::Namespace(&head.namespace)].into_iter().chain(owners).map(|key| key.hash())
+        let namespace = match head.action {
+            _ if !head.namespace.is_empty() => Some(head.namespace.as_str()),
+            Action::Condition | Action::Gap => Some(""),
+            _ => (head.written() == ("", "namespaces")).then_some(head.name.as_str()),
+        };
+        [own].into_iter().chain(namespace.map(Key::Namespace)).chain(owners).map(|key| key.hash())
     }
 
     pub fn write(&self, out: &mut Vec<u8>) -> serde_json::Result<()> {
@@ -174,6 +181,24 @@ impl Record {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_namespaces_history_opens_no_block_for_other_objects_without_a_namespace() {
+        for (action, resource, namespace, name, want) in [
+            (Action::Changed, "configmaps", "shop", "a", true),
+            (Action::Created, "namespaces", "", "shop", true),
+            (Action::Condition, "nodes", "", "a", true),
+            (Action::Created, "namespaces", "", "other", false),
+            (Action::Changed, "persistentvolumes", "", "a", false),
+        ] {
+            let [resource, namespace, name] = [resource, namespace, name].map(String::from);
+            let record =
+                Record::new(Head { action, resource, namespace, name, ..Head::default() }, Bytes::new());
+
+            let searched = ["shop", ""].map(|name| Key::Namespace(name).hash());
+            assert_eq!(record.keys().any(|key| searched.contains(&key)), want, "{:?}", record.head);
+        }
+    }
 
     #[test]
     fn the_earlier_state_is_restored_also_where_beginning_and_end_overlap() {

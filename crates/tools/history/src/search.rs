@@ -226,8 +226,11 @@ impl<'a> Search<'a> {
                 let names = owned.iter().map(|(_, name)| name).chain([&query.name]);
                 names.map(|name| Key::Name(name).hash()).collect()
             }
-            (true, false) => [&*query.namespace, ""].map(|name| Key::Namespace(name).hash()).into(),
-            (true, true) => HashSet::new(),
+            // A kind that is gone may have had no namespaces.
+            (true, false) if self.kind.is_some() || query.kind.is_empty() => {
+                [&*query.namespace, ""].map(|name| Key::Namespace(name).hash()).into()
+            }
+            (true, _) => HashSet::new(),
         };
         let before = position(&query.before)?;
         let since = query.since.map_or(0, |time| time.as_millisecond());
