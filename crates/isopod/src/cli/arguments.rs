@@ -55,8 +55,12 @@ fn remote_selectors() -> Vec<Arg> {
     selectors(&["kubeconfig", "context"])
 }
 
-pub fn extend_command(definition: Command) -> Command {
+/// Adds the shared flags to the commands that `is_wanted` chooses.
+pub fn extend_command(definition: Command, is_wanted: &dyn Fn(&Command) -> bool) -> Command {
     let definition = definition.mut_subcommands(|mut command| {
+        if !is_wanted(&command) {
+            return command;
+        }
         if WITH_VARIABLES.contains(&command.get_name()) {
             command = command.mut_args(equip);
         }
@@ -154,6 +158,29 @@ mod tests {
         ] {
             let matches = definition.try_get_matches_from_mut(["isopod"].into_iter().chain(line.split(' ')));
             assert_eq!(written(&matches.unwrap()).unwrap(), pairs(want), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_command_line_gets_the_answer_of_the_whole_definition_from_its_own_part() {
+        for line in [
+            "--help",
+            "help backup create",
+            "etcd-snapshot save -h",
+            "--data-dir /d status",
+            "stats",
+            "server",
+        ] {
+            let line: Vec<OsString> = ["isopod"].into_iter().chain(line.split(' ')).map(Into::into).collect();
+            let answer = |mut definition: Command| {
+                definition.build();
+                let matches = crate::cli::match_line(&mut definition, line.clone());
+                matches
+                    .map(|matches| catalogue::flag_values(&definition, &matches))
+                    .map_err(|error| error.to_string())
+            };
+
+            assert_eq!(answer(crate::cli::definition_for(&line)), answer(definition()), "{line:?}");
         }
     }
 

@@ -6,6 +6,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::cell::LazyCell;
 use std::ffi::OsString;
 
 use clap::error::ErrorKind;
@@ -154,9 +155,9 @@ fn bears_on(command: &str, flag: &Arg) -> bool {
 
 /// Some commands accept all of the server's flags, so that scripts can repeat those of `up`.
 fn hide_server_flags(mut definition: Command) -> Command {
-    let server = catalogue::server_flags();
+    let server = LazyCell::new(catalogue::server_flags);
     let hide = |command: &str, flag: Arg| {
-        let is_servers = server.iter().any(|other| other.get_id() == flag.get_id());
+        let is_servers = flag.is_global_set() && server.iter().any(|other| other.get_id() == flag.get_id());
         if PLACE.contains(&flag.get_long().unwrap_or_default()) {
             flag.help_heading(CLUSTER)
         } else if is_servers && !bears_on(command, &flag) {

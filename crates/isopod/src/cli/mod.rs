@@ -347,6 +347,19 @@ impl Invocation {
 
 /// The clap command definition, with its help layout.
 pub fn definition() -> clap::Command {
+    definition_with_flags_of(&|_| true)
+}
+
+/// The definition for one command line. Only the commands that it names get the shared flags, because a dozen copies of
+/// the server's would take longer to make than most commands run.
+fn definition_for(line: &[OsString]) -> clap::Command {
+    definition_with_flags_of(&|command| {
+        let mut names = command.get_all_aliases().chain([command.get_name()]);
+        names.any(|name| line.iter().any(|word| word == name))
+    })
+}
+
+fn definition_with_flags_of(is_wanted: &dyn Fn(&clap::Command) -> bool) -> clap::Command {
     let mut definition = Cli::command();
     // Upstream's flag names are too long for help text on the same line.
     for name in ["server", "agent", "kube-apiserver", "etcd"] {
@@ -354,7 +367,7 @@ pub fn definition() -> clap::Command {
     }
     definition = component_line::extend_command(definition);
     // The last value of a repeated flag wins, as upstream: installers append the user's flags to their own.
-    let definition = component_version::extend_command(arguments::extend_command(definition));
+    let definition = component_version::extend_command(arguments::extend_command(definition, is_wanted));
     help::lay_out(definition).args_override_self(true)
 }
 
@@ -370,12 +383,12 @@ fn match_line(definition: &mut clap::Command, line: Vec<OsString>) -> Result<cla
 /// Parses this process's command line. A mistake in it, or a request for help, is an error of clap. Must be called while
 /// there is a single thread, because an ordinary user's command may have to enter a user namespace.
 pub fn parse() -> anyhow::Result<Invocation> {
-    let line = std::env::args_os().collect();
+    let line: Vec<OsString> = std::env::args_os().collect();
     if let Err(error) = secret_flags::hide_from_process_list() {
         terminal::note!("isopod: warning: failed to hide the secret flags from the process list: {error}");
     }
 
-    let mut definition = definition();
+    let mut definition = definition_for(&line);
     definition.build();
     let matches = match_line(&mut definition, line)?;
     if component_version::handle_flag(&matches)? {
