@@ -2,7 +2,6 @@
 
 use std::io::SeekFrom;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -12,8 +11,6 @@ use nix::sys::inotify::AddWatchFlags;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::mpsc;
-
-use crate::model::pods::PodHandle;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Options {
@@ -165,11 +162,11 @@ pub async fn tail_text(path: &str, lines: usize, bytes: usize) -> Option<Vec<u8>
 pub async fn send(
     path: PathBuf,
     options: Options,
-    following: Option<(Arc<PodHandle>, String)>,
+    is_running: impl Fn() -> bool,
     sink: mpsc::Sender<Result<Bytes, std::io::Error>>,
 ) {
     let result = tokio::select! {
-        result = read(&path, options, following, &sink) => result,
+        result = read(&path, options, is_running, &sink) => result,
         // The client has disconnected.
         _ = sink.closed() => return,
     };
@@ -181,7 +178,7 @@ pub async fn send(
 async fn read(
     path: &Path,
     options: Options,
-    following: Option<(Arc<PodHandle>, String)>,
+    is_running: impl Fn() -> bool,
     sink: &mpsc::Sender<Result<Bytes, std::io::Error>>,
 ) -> std::io::Result<()> {
     // Watch first: what is written between reading and watching must not be missed.
@@ -200,10 +197,7 @@ async fn read(
     let mut may_be_rotated = true;
     loop {
         // Whether the container still runs is checked before its log is read to the end.
-        let over = match &following {
-            Some((handle, id)) => !handle.observed().by_id(id).is_some_and(|i| i.running()),
-            None => true,
-        };
+        let over = !is_running();
         if !drain(&mut file, &mut pending, &mut printer, sink).await? {
             return Ok(());
         }
@@ -307,7 +301,7 @@ mod tests {
         let path = dir.path().join("0.log");
         std::fs::write(&path, LOG).unwrap();
         let (sink, mut source) = mpsc::channel(8);
-        send(path, options, None, sink).await;
+        send(path, options, || false, sink).await;
         let mut all = Vec::new();
         while let Some(part) = source.recv().await {
             all.extend(part.unwrap());
@@ -347,6 +341,40 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn a_follower_gets_every_line_once_across_rotations() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("0.log");
+        let append = |text: &str| {
+            let mut log = std::fs::File::options().create(true).append(true).open(&path).unwrap();
+            std::io::Write::write_all(&mut log, format!("2026-01-01T00:00:00Z stdout F {text}\n").as_bytes())
+                .unwrap();
+        };
+        append("first");
+
+        let (sink, mut source) = mpsc::channel(1);
+        tokio::spawn(send(path.clone(), Options { follow: true, ..Options::default() }, || true, sink));
+        let mut expect = async |wanted: &str| {
+            let mut received = Vec::new();
+            while received.len() < wanted.len() {
+                let part = tokio::time::timeout(Duration::from_secs(60), source.recv()).await;
+                received.extend(part.unwrap().unwrap().unwrap());
+            }
+            assert_eq!(String::from_utf8(received).unwrap(), wanted);
+        };
+        expect("first\n").await;
+
+        for round in 0..3 {
+            append("alone");
+            expect("alone\n").await;
+
+            append("before");
+            std::fs::rename(&path, directory.path().join(format!("0.log.{round}"))).unwrap();
+            append("after");
+            expect("before\nafter\n").await;
+        }
+    }
+
     fn long_lines(count: usize) -> String {
         format!("2026-01-01T00:00:00Z stdout F {}\n", "x".repeat(16 << 10)).repeat(count)
     }
@@ -363,7 +391,12 @@ mod tests {
         let mut log = tempfile::NamedTempFile::new().unwrap();
         std::io::Write::write_all(&mut log, long_lines(50).as_bytes()).unwrap();
         let (sink, mut source) = mpsc::channel(1);
-        tokio::spawn(send(log.path().into(), Options { tail: Some(40), ..Options::default() }, None, sink));
+        tokio::spawn(send(
+            log.path().into(),
+            Options { tail: Some(40), ..Options::default() },
+            || false,
+            sink,
+        ));
         let mut all = source.recv().await.unwrap().unwrap().to_vec();
         std::io::Write::write_all(&mut log, LOG.as_bytes()).unwrap();
         while let Some(part) = source.recv().await {

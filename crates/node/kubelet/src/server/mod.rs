@@ -421,13 +421,14 @@ fn container_logs(deps: &Arc<Dependencies>, pod: &PodName, container: &str, quer
     let options = logs::Options { first_output_timeout: first_output_timeout(instance), ..options };
 
     let (sink, source) = mpsc::channel(4);
-    let following = options.follow.then(|| (handle.clone(), instance.id.clone()));
+    let (handle, id) = (handle.clone(), instance.id.clone());
+    let is_running = move || handle.observed().by_id(&id).is_some_and(|instance| instance.running());
     let path = std::path::PathBuf::from(&instance.log_path);
     let stop = deps.tasks.shutdown.clone();
     deps.tasks.spawn(async move {
         tokio::select! {
             _ = stop.cancelled() => {}
-            _ = Box::pin(logs::send(path, options, following, sink)) => {}
+            _ = Box::pin(logs::send(path, options, is_running, sink)) => {}
         }
     });
 
