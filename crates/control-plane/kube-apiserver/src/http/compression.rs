@@ -21,13 +21,13 @@ const COMPRESS_EVENTS_FROM: usize = 16 << 10;
 /// The most pieces of a watch that are compressed together.
 const BATCH_PIECES_MAX: usize = 16;
 
-/// The most that an uncompressed block of DEFLATE holds.
-const BLOCK_BYTES_MAX: usize = u16::MAX as usize;
+/// Half of what an uncompressed block of DEFLATE can hold.
+const BLOCK_BYTES_MAX: usize = 32 << 10;
 /// A block of this size shows whether the data can be compressed.
 const SAMPLE_BYTES_MIN: usize = 16 << 10;
 /// After a block that has not shrunk by a tenth, so many are sent as they are. Data that is compressed already, as in
 /// Helm's releases, takes the compressor the longest.
-const BLOCKS_LEFT_AS_THEY_ARE: usize = 15;
+const BLOCKS_LEFT_AS_THEY_ARE: usize = 31;
 
 /// Begins a gzip stream without a name or a time (RFC 1952).
 const GZIP_HEADER: &[u8] = &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
@@ -96,7 +96,8 @@ struct Blocks {
 
 impl Blocks {
     fn compressed(&mut self, data: &[u8]) -> Result<Bytes, BoxError> {
-        let mut out = Vec::new();
+        let mut out =
+            Vec::with_capacity(if self.left_as_they_are > 0 { data.len() + data.len() / 1024 } else { 0 });
         let blocks = data.len().div_ceil(BLOCK_BYTES_MAX).max(1);
         for block in data.chunks(data.len().div_ceil(blocks).max(1)) {
             if self.left_as_they_are > 0 {
