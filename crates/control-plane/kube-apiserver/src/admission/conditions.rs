@@ -196,6 +196,27 @@ impl RequestVariables {
     }
 }
 
+/// The variables of one request, made once for all the webhooks or policies that see it in the same version. The
+/// request's objects must not change meanwhile.
+#[derive(Default)]
+pub(super) struct SharedVariables(Vec<(Presented, RequestVariables)>);
+
+impl SharedVariables {
+    pub fn get(
+        &mut self,
+        context: &Context,
+        presented: &Presented,
+        request: &AdmissionRequest<'_>,
+    ) -> Result<&RequestVariables, Status> {
+        let known = self.0.iter().position(|(version, _)| version == presented);
+        let position = known.unwrap_or(self.0.len());
+        if known.is_none() {
+            self.0.push((presented.clone(), RequestVariables::new(context, presented, request)?));
+        }
+        Ok(&self.0[position].1)
+    }
+}
+
 /// The error of an expression that failed.
 pub(super) fn failure(source: &str, error: &Error) -> ExpressionError {
     match error {
@@ -241,13 +262,7 @@ fn evaluate(program: &Program, variables: &Variables<'_>, limit: u64) -> (Result
 }
 
 /// Whether a webhook's match conditions hold for the request.
-pub fn all_hold(
-    context: &Context,
-    conditions: &Value,
-    presented: &Presented,
-    request: &AdmissionRequest<'_>,
-) -> Result<bool, ConditionError> {
-    let activation = RequestVariables::new(context, presented, request).map_err(ConditionError::Request)?;
+pub(super) fn all_hold(conditions: &Value, activation: &RequestVariables) -> Result<bool, ConditionError> {
     let conditions = conditions.as_array().into_iter().flatten().map(|c| {
         let source = c["expression"].as_str().unwrap_or_default();
         (source, condition(source))

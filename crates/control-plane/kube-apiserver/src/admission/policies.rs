@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use self::compiled::{Evaluation, Expressions, Known, Mutation, Validation};
 use self::source::{Bound, Policy, Source};
-use super::conditions::{ConditionError, RequestVariables, hold};
+use super::conditions::{ConditionError, RequestVariables, SharedVariables, hold};
 use super::matching::{self, SelectorError};
 use super::{Context, items, refuse};
 use crate::interfaces::{AdmissionRequest, AdmissionTarget, Presented};
@@ -226,6 +226,7 @@ impl Policies {
         let mut refusal: Option<Status> = None;
         let mut warnings: Vec<String> = Vec::new();
         let mut audited: Vec<Value> = Vec::new();
+        let mut shared = SharedVariables::default();
         for bound @ Bound { policy, .. } in policies.iter() {
             let (presented, uses) = match uses(context, bound, request) {
                 Ok(Some(found)) => found,
@@ -237,7 +238,7 @@ impl Policies {
                     continue;
                 }
             };
-            let activation = RequestVariables::new(context, &presented, request)?;
+            let activation = shared.get(context, &presented, request)?;
             let mut annotations = Annotations::new();
             for used in &uses {
                 let params = match &used.params {

@@ -167,7 +167,12 @@ fn expressions_see_the_kind_of_a_subresource() {
     let conditions =
         json!([{"expression": "request.kind.group == 'autoscaling' && request.resource.group == 'apps'"}]);
     let context = context(&objects);
-    let holds = request.with(|r| crate::admission::conditions::all_hold(&context, &conditions, &own(r), r));
+    let holds = request.with(|r| {
+        crate::admission::conditions::all_hold(
+            &conditions,
+            &RequestVariables::new(&context, &own(r), r).unwrap(),
+        )
+    });
     assert!(holds.unwrap());
 }
 

@@ -18,6 +18,7 @@ use futures::future::join_all;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::conditions::{ConditionError, SharedVariables, all_hold};
 use super::derived::{Derived, Each, InForce};
 use super::description::describe;
 use super::matching;
@@ -266,11 +267,13 @@ impl Webhooks {
         hook: &Hook,
         presented: &Presented,
         request: &AdmissionRequest<'_>,
+        variables: &mut SharedVariables,
     ) -> Result<bool, Status> {
         if items(&hook.spec, "matchConditions").len() == 0 {
             return Ok(true);
         }
-        match super::conditions::all_hold(context, &hook.spec["matchConditions"], presented, request) {
+        let variables = variables.get(context, presented, request).map_err(ConditionError::Request);
+        match variables.and_then(|variables| all_hold(&hook.spec["matchConditions"], variables)) {
             Ok(hold) => Ok(hold),
             Err(_) if hook.ignores_failures() => Ok(false),
             Err(why) => Err(super::refuse(request, why)),
@@ -366,14 +369,18 @@ impl Webhooks {
             return Ok(());
         }
         let hooks = self.mutating.hooks(context, !matching::is_exempt(request.group, request.resource))?;
+        let mut variables = SharedVariables::default();
         for hook in hooks.iter() {
             if second && !round.again.contains(&hook.id) {
                 continue;
             }
             let Some(presented) = Self::wants(context, hook, request)? else { continue };
-            if !Self::conditions_hold(context, hook, &presented, request)? {
+            if !Self::conditions_hold(context, hook, &presented, request, &mut variables)? {
                 continue;
             }
+
+            // The webhook may change the object.
+            variables = SharedVariables::default();
             let began = Instant::now();
             let outcome = Box::pin(self.call_webhook(context, hook, &presented, request, Step::Admit)).await;
             request.notes.waited += began.elapsed();
@@ -410,10 +417,10 @@ impl Webhooks {
             return Ok(());
         }
         let hooks = self.validating.hooks(context, !matching::is_exempt(request.group, request.resource))?;
-        let mut calls = Vec::new();
+        let (mut calls, mut variables) = (Vec::new(), SharedVariables::default());
         for hook in hooks.iter() {
             if let Some(presented) = Self::wants(context, hook, request)?
-                && Self::conditions_hold(context, hook, &presented, request)?
+                && Self::conditions_hold(context, hook, &presented, request, &mut variables)?
             {
                 calls.push((hook, presented));
             }
