@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 
+use apimachinery::codec::partial::{write_json, write_name};
 use apimachinery::openapi::{self, Api, CustomResource};
 use apimachinery::status::Status;
 use apimachinery::version::GIT_VERSION;
 use http::{HeaderValue, Response, StatusCode, header};
-use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use super::documents::Document;
@@ -91,26 +91,36 @@ fn others_fingerprint(table: &Table) -> String {
 /// `/openapi/v3`: the index of documents.
 pub fn index(server: &Server) -> Response<Body> {
     let table = server.registry.table.load();
-    let mut paths: BTreeMap<String, Value> = BTreeMap::new();
+    let mut paths: BTreeMap<String, String> = BTreeMap::new();
     let hash = others_fingerprint(&table);
     for path in others_paths(&table) {
         let url = format!("/openapi/v3/{path}?hash={hash}");
-        paths.insert(path, json!({"serverRelativeURL": url}));
+        paths.insert(path, url);
     }
     for (group, versions) in table.groups() {
         for version in versions.keys() {
             let (path, hash) = (path_of(group, version), fingerprint(&table, group, version));
             let url = format!("/openapi/v3/{path}?hash={hash}");
-            paths.insert(path, json!({"serverRelativeURL": url}));
+            paths.insert(path, url);
         }
     }
     for (group, version) in crate::aggregation::available(&server.aggregator.known()) {
         let path = path_of(&group, &version);
         let url = format!("/openapi/v3/{path}");
-        paths.entry(path).or_insert_with(|| json!({"serverRelativeURL": url}));
+        paths.entry(path).or_insert(url);
     }
-    let paths: Map<String, Value> = paths.into_iter().collect();
-    respond::value(StatusCode::OK, &json!({"paths": paths}), Default::default())
+
+    // kubectl asks before each apply. A tree of values would cost more than all the fingerprints.
+    let mut json = br#"{"paths":{"#.to_vec();
+    for (position, (path, url)) in paths.into_iter().enumerate() {
+        json.extend((position > 0).then_some(b','));
+        write_name(&mut json, &path);
+        json.extend_from_slice(br#"{"serverRelativeURL":"#);
+        write_json(&mut json, &url.into());
+        json.push(b'}');
+    }
+    json.extend_from_slice(b"}}\n");
+    respond::bytes_response(StatusCode::OK, "application/json", json)
 }
 
 /// `/openapi/v3/api/v1`, `/openapi/v3/apis/apps/v1`, `/openapi/v3/apis/apps`, `/openapi/v3/version`.

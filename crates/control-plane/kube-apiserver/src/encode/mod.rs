@@ -3,8 +3,9 @@
 pub mod decoding;
 pub mod patching;
 
+use apimachinery::codec::partial::{write_fields, write_json};
 use apimachinery::codec::{self, protobuf};
-use apimachinery::object::InOrder;
+use apimachinery::object::{InOrder, in_order};
 use apimachinery::schema::Schema;
 use bytes::Bytes;
 use serde::{Serialize, Serializer};
@@ -24,8 +25,9 @@ fn schema_of(value: &Value) -> Option<&'static Schema> {
 /// Serializes a value to JSON: fields of built-in types keep their order, those of custom resources are sorted by name.
 struct Ordered<'a>(&'a Value);
 
-impl Serialize for Ordered<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+impl Ordered<'_> {
+    /// The fields of an object of a built-in type.
+    fn built_in(&self) -> Option<&Map<String, Value>> {
         let own = |members: &Map<String, Value>| {
             let text = |name: &str| members.get(name).and_then(Value::as_str);
             match (text("apiVersion"), text("kind")) {
@@ -38,9 +40,22 @@ impl Serialize for Ordered<'_> {
                 _ => false,
             }
         };
-        match self.0 {
-            Value::Object(members) if own(members) => InOrder(members).serialize(serializer),
-            other => other.serialize(serializer),
+        self.0.as_object().filter(|members| own(members))
+    }
+
+    fn write_compact(&self, out: &mut Vec<u8>) {
+        match self.built_in() {
+            Some(members) => write_fields(out, in_order(members), |out, _, value| write_json(out, value)),
+            None => write_json(out, self.0),
+        }
+    }
+}
+
+impl Serialize for Ordered<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.built_in() {
+            Some(members) => InOrder(members).serialize(serializer),
+            None => self.0.serialize(serializer),
         }
     }
 }
@@ -59,7 +74,7 @@ pub fn encode_value(value: &Value, accept: Accept) -> Result<Vec<u8>, EncodeErro
         Encoding::Json if accept.pretty => Ok(codec::numbers::to_vec_pretty(&Ordered(value))?),
         Encoding::Json => {
             let mut out = Vec::with_capacity(128);
-            codec::numbers::to_writer(&mut out, &Ordered(value))?;
+            Ordered(value).write_compact(&mut out);
             out.push(b'\n');
             Ok(out)
         }
@@ -81,7 +96,7 @@ pub fn encode_event(kind: &str, object: &Value, accept: Accept) -> Option<Bytes>
     out.extend_from_slice(b"{\"type\":\"");
     out.extend_from_slice(kind.as_bytes());
     out.extend_from_slice(b"\",\"object\":");
-    codec::numbers::to_writer(&mut out, &Ordered(object)).ok()?;
+    Ordered(object).write_compact(&mut out);
     out.extend_from_slice(b"}\n");
     Some(out.into())
 }
