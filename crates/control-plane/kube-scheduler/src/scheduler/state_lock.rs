@@ -11,7 +11,7 @@ use super::{Shared, State};
 use crate::pod::Pod;
 
 /// A step that has held the state for this long hands it to a waiting informer. After a plain unlock, the next step
-/// would take the state again before the informer wakes.
+/// would take the state again before the informer wakes: among steps of 1 ms, it would wait until the last has ended.
 const HAND_OVER_AFTER: Duration = Duration::from_micros(500);
 /// Longer than an ordinary decision.
 const LONG_HOLD: Duration = Duration::from_millis(50);
