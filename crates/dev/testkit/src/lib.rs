@@ -19,6 +19,8 @@ pub mod packages;
 #[cfg(feature = "load")]
 pub mod pods;
 #[cfg(feature = "load")]
+pub mod requests;
+#[cfg(feature = "load")]
 pub mod schedule;
 pub mod seeds;
 #[cfg(feature = "load")]

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use clap::Parser;
-use testkit::{custom, example_images, large_cluster, load, pods, schedule, workload};
+use testkit::{custom, example_images, large_cluster, load, pods, requests, schedule, workload};
 
 #[derive(Parser)]
 enum Cli {
@@ -34,6 +34,10 @@ enum Cli {
     Schedule(Box<schedule::Flags>),
     /// Print what creating a custom resource costs, without webhooks and with some for other resources
     Custom(custom::Flags),
+    /// Print what each kind of request or command costs, at one size and at ten times that
+    Requests(Box<requests::Flags>),
+    /// Print those figures beside upstream's, the worst first
+    RankRequests(requests::ranking::Flags),
     /// Load an API server and print what each operation costs it
     Load(Box<load::Flags>),
 }
@@ -57,6 +61,8 @@ fn main() -> anyhow::Result<()> {
         Cli::Pods(flags) => on_one_thread(pods::run(*flags)),
         Cli::Schedule(flags) => on_one_thread(schedule::run(*flags)),
         Cli::Custom(flags) => on_one_thread(custom::run(flags)),
+        Cli::Requests(flags) => on_one_thread(requests::run(*flags)),
+        Cli::RankRequests(flags) => requests::ranking::run(&flags),
         Cli::Load(flags) => {
             let runtime =
                 tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;

@@ -47,9 +47,6 @@ pub struct Flags {
     other_servers: Vec<http::Uri>,
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=15_000))]
     nodes: u16,
-    /// How many nodes also watch Services and EndpointSlices, as kube-proxy does
-    #[arg(long, default_value_t = 100)]
-    proxies: u16,
     /// What `testkit node-tokens` was given
     #[arg(long, env = "NODE_SECRET")]
     secret: String,
@@ -127,7 +124,8 @@ impl Cluster {
             tasks.spawn(node.run());
         }
 
-        for number in 0..self.flags.proxies.min(self.flags.nodes) {
+        // Every node also has a proxy.
+        for number in 0..self.flags.nodes {
             let link = self.link("proxy", number)?;
             for path in ["/api/v1/services", "/apis/discovery.k8s.io/v1/endpointslices"] {
                 let (link, tally) = (link.clone(), self.tally.clone());
@@ -143,8 +141,7 @@ impl Cluster {
     async fn measure(&self) -> Result<()> {
         let plan = applications::plan(self.flags.nodes);
         let pods: usize = plan.iter().map(|application| usize::from(application.replicas)).sum();
-        let (nodes, proxies) = (self.flags.nodes, self.flags.proxies.min(self.flags.nodes));
-        println!("{nodes} nodes, {proxies} of them with proxies; {pods} pods in {} Deployments", plan.len());
+        println!("{} nodes with their proxies; {pods} pods in {} Deployments", self.flags.nodes, plan.len());
 
         self.prepare().await?;
         self.tally.forget_requests();

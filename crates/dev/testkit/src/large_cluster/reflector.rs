@@ -35,12 +35,13 @@ impl Reflector<'_> {
 
         loop {
             let Ok(events) = self.open(&mut position, &mut handle).await else {
+                self.tally.retries.fetch_add(1, Ordering::Relaxed);
                 delays.wait().await;
                 continue;
             };
 
             self.tally.missing_watches.fetch_sub(1, Ordering::Relaxed);
-            let ended = follow(events, &mut position, &mut handle).await;
+            let ended = follow(events, self.tally, &mut position, &mut handle).await;
             self.tally.missing_watches.fetch_add(1, Ordering::Relaxed);
             if ended.is_err() {
                 delays.wait().await;
@@ -54,6 +55,8 @@ impl Reflector<'_> {
             let list =
                 self.link.get(&format!("{}&resourceVersion={}", self.collection, position.version)).await?;
             *position = Position { version: version_in(&list)?, must_list: false };
+            self.tally.lists.fetch_add(1, Ordering::Relaxed);
+            self.tally.received_bytes.fetch_add(list.len(), Ordering::Relaxed);
             handle(Seen::List(&list));
         }
 
@@ -71,6 +74,7 @@ struct Position {
 
 async fn follow(
     mut events: Incoming,
+    tally: &Tally,
     position: &mut Position,
     handle: &mut impl FnMut(Seen<'_>),
 ) -> Result<()> {
@@ -89,6 +93,7 @@ async fn follow(
             handle(Seen::Event(event));
         }
 
+        tally.received_bytes.fetch_add(begin, Ordering::Relaxed);
         // Most watches are idle, and keep no buffer.
         buffer = buffer[begin..].to_vec();
     }

@@ -1,7 +1,7 @@
 //! What the simulated nodes and the administrator count.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -15,6 +15,11 @@ pub struct Tally {
     pub started_pods: AtomicUsize,
     /// Watches that a node wants, but does not have now.
     pub missing_watches: AtomicUsize,
+    /// What the watches and their lists have received since the last report.
+    pub received_bytes: AtomicUsize,
+    /// The lists since then, and the attempts at a list or a watch that failed.
+    pub lists: AtomicUsize,
+    pub retries: AtomicUsize,
     /// The nodes that were marked as not ready since the last report.
     pub not_ready: Mutex<BTreeSet<u16>>,
     requests: Mutex<BTreeMap<&'static str, Requests>>,
@@ -55,6 +60,10 @@ impl Tally {
                 "  {kind}: median {median} ms, 99th percentile {slow} ms; {count} answered, {failures} failed"
             );
         }
+
+        let [bytes, lists, retries] =
+            [&self.received_bytes, &self.lists, &self.retries].map(|count| count.swap(0, Ordering::Relaxed));
+        println!("  watches: {} MB, {lists} lists, {retries} retries", bytes / 1_000_000);
         println!("  nodes that became NotReady: {}", std::mem::take(&mut *self.not_ready.lock()).len());
     }
 }

@@ -2,7 +2,7 @@
 //! new image and deleted. Webhooks mutate and validate every pod, and a policy and a further webhook match other resources. It reports
 //! the CPU time of the whole control plane, events included, and works on any Kubernetes.
 
-mod api;
+pub(crate) mod api;
 pub(crate) mod nodes;
 pub(crate) mod objects;
 pub mod simulate;
